@@ -2,9 +2,10 @@
 
 import { Code, ConnectError, type HandlerContext, type ServiceImpl } from '@connectrpc/connect';
 import type { AccessService } from '../src/gen/meridian/v1/access_pb';
-import type { ClusterService } from '../src/gen/meridian/v1/cluster_pb';
+import type { ClusterService, GetRetentionRequest } from '../src/gen/meridian/v1/cluster_pb';
 import type { Event, EventService } from '../src/gen/meridian/v1/events_pb';
-import type { StreamService } from '../src/gen/meridian/v1/streams_pb';
+import type { StreamService, StreamSettings } from '../src/gen/meridian/v1/streams_pb';
+import { offsetsOf } from '../src/streams/trim/cursor';
 
 const STREAMS = 100_000;
 const PARTITIONS = 1024;
@@ -12,6 +13,11 @@ const CREATED = 1_750_000_000_000n;
 /** Events a second; `VITE_RATE=50000 npm run dev -- --mode fake` for a flood. */
 const RATE = Number(import.meta.env.VITE_RATE ?? 20);
 const TICK_MS = 100;
+/** Of stream-3 the last region does not say what it keeps, and no change of it is taken. */
+const TROUBLED = 3;
+/** What a lane has kept: so many events of this size, one in so many milliseconds. */
+const KEPT = { events: 5000n, bytes: 130n, everyMs: 10_000n };
+const KEYS = 7;
 
 const bytes = (text: string) => new TextEncoder().encode(text);
 const sleep = (ms: number, { signal }: HandlerContext) =>
@@ -22,6 +28,13 @@ const sleep = (ms: number, { signal }: HandlerContext) =>
       resolve();
     });
   });
+
+/** What was done since the page was loaded, by the number of a stream: its settings, and where its lanes begin. */
+const changed = new Map<number, { settings: StreamSettings; version: bigint }>();
+const trimmed = new Map<number, bigint>();
+const numberOf = (name: { stream: string } | undefined) => Number(name?.stream.replace(/\D/g, '') ?? 0);
+/** All lanes are alike. */
+const offsetOf = (cursor: Uint8Array) => [...offsetsOf(cursor).values()][0] ?? 0n;
 
 /** Of 100,000 streams the one of that number. */
 function stream(at: number) {
@@ -40,6 +53,7 @@ function stream(at: number) {
     },
     createdAtMs: CREATED + BigInt(at * 1000),
     version: 1n,
+    ...changed.get(at),
   };
 }
 
@@ -54,16 +68,24 @@ export const streamCalls: Partial<ServiceImpl<typeof StreamService>> = {
     return { streams: all.slice(from, until).map(stream), total: BigInt(all.length), nextPageToken: next };
   },
   getStream: ({ stream: name }) => ({
-    stream: { ...stream(Number(name?.stream.replace(/\D/g, '') ?? 0)), ...(name && { name }) },
+    stream: { ...stream(numberOf(name)), ...(name && { name }) },
   }),
   createStream: ({ stream: name, settings }) => ({
     stream: { id: 7n, ...(name && { name }), ...(settings && { settings }) },
     created: true,
     unheard: [{ id: 7, region: 'ap' }],
   }),
-  trimStream: () => ({}),
-  updateStream: () => {
-    throw new ConnectError('its settings were changed meanwhile', Code.Aborted);
+  trimStream: ({ stream: name, before }) => {
+    trimmed.set(numberOf(name), offsetOf(before));
+    return {};
+  },
+  updateStream: ({ stream: name, settings, expectedVersion }) => {
+    const at = numberOf(name);
+    if (at === TROUBLED || settings === undefined) {
+      throw new ConnectError('its settings were changed meanwhile', Code.Aborted);
+    }
+    changed.set(at, { settings, version: expectedVersion + 1n });
+    return { stream: stream(at) };
   },
   deleteStream: () => ({ unheard: [{ id: 7, region: 'ap' }] }),
   listDeletions: () => ({
@@ -92,26 +114,52 @@ const regionOf = (headers: Headers) =>
 const written = (partition: number, region: number) =>
   BigInt(Math.floor(((Date.now() - begun) * RATE) / 4000 / region) + partition);
 
+const most = (a: bigint, b: bigint) => (a > b ? a : b);
+
+/** Where a lane would begin in a region; it may be beyond its ends. */
+function keptFrom(whatIf: GetRetentionRequest['whatIf'], region: string, now: bigint): bigint {
+  const leaving = (bound: bigint | undefined, each: bigint) =>
+    bound === undefined ? 0n : KEPT.events - bound / each;
+  switch (whatIf.case) {
+    case 'trimmedBefore':
+      return offsetOf(whatIf.value);
+    case 'receivedBeforeMs':
+      return leaving(now - whatIf.value, KEPT.everyMs);
+    case 'settings': {
+      const all = whatIf.value;
+      const { retentionMs = all.retentionMs, retentionBytes = all.retentionBytes } =
+        all.regionRetention[region] ?? {};
+      return most(leaving(retentionMs, KEPT.everyMs), leaving(retentionBytes, KEPT.bytes));
+    }
+    default:
+      return 0n;
+  }
+}
+
 export const laneCalls: Pick<
   ServiceImpl<typeof ClusterService>,
   'listLanes' | 'getRetention' | 'listGaps' | 'digestLanes'
 > = {
-  getRetention: ({ whatIf }, { requestHeader }) => {
-    const region = regionOf(requestHeader);
-    const now = Date.now();
+  getRetention: ({ stream: name, whatIf }, { requestHeader }) => {
+    const [region, at, now] = [regionOf(requestHeader), numberOf(name), BigInt(Date.now())];
+    if (region === 'ap' && at === TROUBLED) throw new ConnectError('it is not reached', Code.Unavailable);
     const isHolding = region === 'us' && whatIf.case === undefined;
+    const first = trimmed.get(at) ?? 0n;
+    const going = isHolding ? 1234n : keptFrom(whatIf, region, now);
     return {
+      streamId: stream(at).id,
       region,
       retentionMs: region === 'eu' ? 86_400_000n : 604_800_000n,
-      nowMs: BigInt(now),
-      ...(region === 'us' && { diskFullAtMs: BigInt(now + 3 * 86_400_000) }),
+      nowMs: now,
+      ...(region === 'us' && { diskFullAtMs: now + 3n * 86_400_000n }),
       lanes: [0, 1].map((partition) => ({
         lane: lane(partition, 1),
         originRegion: 'us',
-        next: 5000n,
-        bytes: 650_000n,
-        oldestMs: BigInt(now - 50_000_000),
-        keptFrom: region === 'us' ? 1234n : 0n,
+        first,
+        next: KEPT.events,
+        bytes: (KEPT.events - first) * KEPT.bytes,
+        oldestMs: now - (KEPT.events - first) * KEPT.everyMs,
+        keptFrom: most(first, going < KEPT.events ? going : KEPT.events),
         ...(isHolding && { unreadBy: ['ap'], isHeld: partition === 0 }),
       })),
     };
@@ -184,7 +232,7 @@ function event(
 ): Omit<Event, '$typeName' | 'headers'> & { headers: { key: string; value: Uint8Array }[] } {
   const value = at === 96 ? MEBIBYTE : bytes(VALUES[at % VALUES.length]?.(at) ?? '');
   return {
-    ...(at % 5 !== 4 && { key: bytes(`customer-${at % 7}`) }),
+    ...(at % 5 !== 4 && { key: bytes(`customer-${at % KEYS}`) }),
     value,
     headers: [
       { key: 'traceparent', value: bytes('00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01') },
@@ -194,7 +242,7 @@ function event(
 
 export const eventCalls: Partial<ServiceImpl<typeof EventService>> = {
   publish: () => ({ results: [{ result: { case: 'position', value: { lane: lane(3, 1), offset: 17n } } }] }),
-  async *read({ stream: name, from }, context) {
+  async *read({ stream: name, from, latestByKey }, context) {
     if (name?.tenant === 'system') return yield* audit(context);
     let next = from.case === 'cursor' ? new DataView(from.value.slice().buffer).getUint32(0) : 0;
     const cursor = () => {
@@ -202,7 +250,20 @@ export const eventCalls: Partial<ServiceImpl<typeof EventService>> = {
       new DataView(written.buffer).setUint32(0, next);
       return written;
     };
-    yield { response: { case: 'started' as const, value: { cursor: cursor() } } };
+    yield { response: { case: 'started' as const, value: { cursor: cursor(), latestByKey } } };
+    if (latestByKey && from.case === 'earliest') {
+      next = Number(KEPT.events);
+      const now = BigInt(Date.now());
+      const events = Array.from({ length: KEYS }, (_, at) => next - KEYS + at).map((at) => ({
+        offset: BigInt(at),
+        timestampMs: now,
+        ...event(at),
+      }));
+      yield { response: { case: 'events' as const, value: { lane: lane(0, 1), hlc: now << 16n, events } } };
+      yield { response: { case: 'mark' as const, value: { cursor: cursor(), caughtUp: true } } };
+      // Time to look at them, before more come.
+      await sleep(5000, context);
+    }
     while (!context.signal.aborted) {
       const count = Math.max(1, Math.round((RATE * TICK_MS) / 1000));
       const now = BigInt(Date.now());

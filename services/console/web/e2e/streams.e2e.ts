@@ -1,4 +1,4 @@
-// Streams in a browser, against a live world: created, published to, read, proved, deleted.
+// Streams in a browser, against a live world: created, published to, read, proved, trimmed, deleted.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
@@ -46,24 +46,76 @@ test('a stream is created, and what is published to it comes as it was written, 
   await picture(page, 'event');
   await page.keyboard.press('Escape');
 
+  await page.getByLabel('Text', { exact: true }).fill('');
+  await page.getByText(text).waitFor();
+  // The box follows the address, a moment after the click.
+  await page.getByLabel('Latest of each key').click();
+  await page.getByText('meridian consume orders --from start --latest-by-key --with-metadata').waitFor();
+  await page.getByText(/^2 events read/).waitFor();
+  await page.getByText('while it was paused').waitFor();
+  expect(await page.getByText(text).count()).toBe(0);
+  await picture(page, 'latest');
+
   await page.getByRole('link', { name: 'Proof' }).click();
   await page.getByRole('button', { name: 'Prove it' }).click();
   await page.getByText(/3 events in \d lanes?, byte-identical in 3 regions/).waitFor();
   await picture(page, 'proof');
   expect(await barriers(page)).toEqual([]);
 
+  // The proof has shown that each region holds the three. What is published from here on stays.
+  const dialog = page.getByRole('dialog');
+  const time = new Date().toISOString();
+  await publish(page, 'ada', 'after the time');
+  await publish(page, 'ada', 'and one more');
+  await page.getByRole('button', { name: 'Trim…' }).click();
+  await dialog.getByLabel('Before a time or a cursor').fill('-30d');
+  await dialog.getByRole('button', { name: 'See what would go' }).click();
+  await dialog.getByText(/^Nothing goes/).waitFor();
+  await dialog.getByRole('button', { name: 'Another time or cursor' }).click();
+  await dialog.getByLabel('Before a time or a cursor').fill(time);
+  await dialog.getByText(`meridian stream trim orders --before ${time} --dry-run --endpoint`).waitFor();
+  await dialog.getByRole('button', { name: 'See what would go' }).click();
+  await dialog.getByText(/^For good: 3 events in \w+, 3 events in \w+ and 3 events in \w+\.$/).waitFor();
+  await picture(page, 'trim');
+  expect(await barriers(page)).toEqual([]);
+  expect(await dialog.getByRole('button', { name: 'Trim it for ever' }).isDisabled()).toBe(true);
+  await dialog.getByLabel(/This cannot be undone/).fill('orders');
+  await dialog.getByRole('button', { name: 'Trim it for ever' }).click();
+  await page.getByRole('dialog', { name: 'orders is trimmed' }).getByRole('button', { name: 'Good' }).click();
+  await dialog.waitFor({ state: 'detached' });
+  // The three go, at the node's next look, and the two stay.
+  await page.getByRole('link', { name: 'Events', exact: true }).click();
+  await page.getByLabel('From', { exact: true }).selectOption('start');
+  await page.getByText('and one more').waitFor();
+  const readAgain = async () => {
+    await page.getByRole('button', { name: 'Begin again' }).click();
+    await page.getByText('and one more').waitFor();
+    return page.getByRole('button', { name: /^Open event/ }).count();
+  };
+  await expect.poll(readAgain, { interval: 500, timeout: 90_000 }).toBe(2);
+  await page.getByText(/^2 events read/).waitFor();
+  await page.getByText('after the time').waitFor();
+
   await page.getByRole('button', { name: 'Change…' }).click();
-  await page.getByLabel('Keep events for', { exact: true }).fill('7d');
-  await page.getByLabel('Keep at most', { exact: true }).fill('1B');
-  await page
-    .getByText('meridian stream update orders --retention 7d --retention-bytes 1B --endpoint')
+  await dialog.getByRole('checkbox', { name: 'eu', exact: true }).check();
+  await dialog.getByLabel('Keep events in eu for').fill('forever');
+  await dialog.getByLabel('Keep in eu at most').fill('1B');
+  const own = '--region-retention eu=forever --region-retention-bytes eu=1B';
+  await dialog.getByText(`meridian stream update orders ${own} --endpoint`).waitFor();
+  await dialog.getByText(/this drops .*\d events? in eu/).waitFor();
+  await dialog.getByLabel('Keep events for', { exact: true }).fill('7d');
+  await dialog.getByLabel('Keep at most', { exact: true }).fill('1B');
+  await dialog
+    .getByText(`meridian stream update orders --retention 7d --retention-bytes 1B ${own} --endpoint`)
     .waitFor();
-  await page.getByText(/^[12] events? of this region would go at once/).waitFor();
+  await dialog.getByText(/this drops .*\d events? in us/).waitFor();
   await picture(page, 'retention');
   expect(await barriers(page)).toEqual([]);
-  await page.getByLabel(/This cannot be undone/).fill('orders');
-  await page.getByRole('button', { name: 'Change it' }).click();
-  await page.getByRole('dialog').waitFor({ state: 'detached' });
+  await dialog.getByLabel(/This cannot be undone/).fill('orders');
+  await dialog.getByRole('button', { name: 'Change it' }).click();
+  await dialog.waitFor({ state: 'detached' });
+  await page.getByRole('link', { name: 'Stream', exact: true }).click();
+  await page.getByRole('definition').getByText('for ever, at most 1 B of a lane').waitFor();
 
   await page.getByRole('button', { name: 'Delete…' }).click();
   await page.getByLabel(/This cannot be undone/).fill('orders');

@@ -24,6 +24,9 @@ export interface Regions<T> {
   trouble: Trouble | undefined;
   /** No region has answered or failed yet. */
   isLoading: boolean;
+  /** Every region has answered or failed, and none is being asked. */
+  isSettled: boolean;
+  again: () => void;
 }
 
 /** Puts one question to a node. */
@@ -31,7 +34,7 @@ export type Ask<T> = (transport: Transport, options: CallOptions) => Promise<T>;
 
 interface EachRegionOptions {
   /** Ask again after so many milliseconds. */
-  every: number;
+  every?: number | undefined;
   enabled?: boolean | undefined;
 }
 
@@ -55,7 +58,7 @@ export function useEachRegion<T>(
       queryFn: ({ signal }: { signal: AbortSignal }) => firstAnswer(transport, of, ask, signal),
       enabled: enabled && mayAsk,
       refetchInterval: ({ state }: { state: { error: Error | null } }) =>
-        isFinal(state.error) ? false : every,
+        isFinal(state.error) ? false : (every ?? false),
     })),
     combine: gathered,
   });
@@ -93,5 +96,9 @@ function gather<T>(regions: readonly RegionNodes[], results: readonly UseQueryRe
     at: Math.max(0, ...results.map(({ dataUpdatedAt }) => dataUpdatedAt)),
     trouble: answers.length > 0 || failed == null ? undefined : explain(failed),
     isLoading: answers.length === 0 && failed == null,
+    isSettled: results.length > 0 && results.every(({ isPending, isFetching }) => !isPending && !isFetching),
+    again: () => {
+      for (const result of results) void result.refetch();
+    },
   };
 }

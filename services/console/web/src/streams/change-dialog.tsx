@@ -1,15 +1,18 @@
 import { useState } from 'react';
-import { useAct, useRead } from '../api/calls';
-import { ClusterService } from '../gen/meridian/v1/cluster_pb';
+import { useAct } from '../api/calls';
 import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
-import { counted } from '../text/human';
 import { day } from '../text/moments';
 import { ActionDialog } from '../ui/action-dialog';
+import { TroubleNote } from '../ui/trouble-note';
+import { lossesText } from './kept/losses';
+import { useLosses } from './kept/use-losses';
 import { LabelsField } from './labels-field';
 import { minRegionsError, minRegionsOf, minRegionsText } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
 import { PartitionsField } from './partitions-field';
-import { ageError, ageText, keepsLess, retentionOf, retentionWords, sizeError, sizeText } from './retention';
+import { anyKeepsLess, ownOf, ownTexts, ownWords } from './region-retention';
+import { RegionRetentionFields } from './region-retention-fields';
+import { ageError, ageText, retentionOf, retentionWords, sizeError, sizeText } from './retention';
 import { RetentionFields } from './retention-fields';
 import { labelsText, parseLabels, partitionsError, updateWords } from './settings';
 import { useTenantWords } from './tenants';
@@ -22,16 +25,25 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
   const [labels, setLabels] = useState(labelsText(before.settings?.labels ?? {}));
   const [age, setAge] = useState(ageText(before.settings?.retentionMs));
   const [size, setSize] = useState(sizeText(before.settings?.retentionBytes));
+  const [own, setOwn] = useState(ownTexts(before.settings?.regionRetention));
   const [regions, setRegions] = useState(minRegionsText(before.settings?.minRegions));
   const { settings, name } = before;
-  const isKept = ageError(age) === undefined && sizeError(size) === undefined;
-  const kept = { retentionMs: undefined, retentionBytes: undefined, ...(isKept && retentionOf(age, size)) };
-  const isLess = isKept && settings !== undefined && keepsLess(settings, kept);
-  const isOther = isKept && settings !== undefined && retentionWords(settings, kept).length > 0;
-  const { partitions: there = 1, regionRetention = {} } = settings ?? {};
-  const wanted = { partitions: there, regionRetention, ...kept };
-  const going = useRead(
-    ClusterService.method.getRetention,
+  const regionRetention = ownOf(own);
+  const isKept =
+    ageError(age) === undefined && sizeError(size) === undefined && regionRetention !== undefined;
+  const kept = {
+    retentionMs: undefined,
+    retentionBytes: undefined,
+    regionRetention: { ...regionRetention },
+    ...(isKept && retentionOf(age, size)),
+  };
+  const isLess = isKept && settings !== undefined && anyKeepsLess(settings, kept);
+  const isOther =
+    isKept &&
+    settings !== undefined &&
+    [...retentionWords(settings, kept), ...ownWords(settings, kept)].length > 0;
+  const wanted = { partitions: settings?.partitions ?? 1, ...kept };
+  const losses = useLosses(
     { ...(name && { stream: name }), whatIf: { case: 'settings', value: wanted } },
     { enabled: isOther },
   );
@@ -45,6 +57,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
     setLabels(labelsText(stream.settings?.labels ?? {}));
     setAge(ageText(stream.settings?.retentionMs));
     setSize(sizeText(stream.settings?.retentionBytes));
+    setOwn(ownTexts(stream.settings?.regionRetention));
     setRegions(minRegionsText(stream.settings?.minRegions));
     update.reset();
   };
@@ -55,21 +68,16 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
     minRegionsError(regions) === undefined;
   const promised = { ...kept, minRegions: minRegionsOf(regions) };
   const words = isReady ? updateWords(name.stream, settings, partitions, read, promised) : [];
-  const lost = (isLess ? (going.data?.lanes ?? []) : []).reduce(
-    (sum, lane) => sum + lane.keptFrom - lane.first,
-    0n,
-  );
-  // Regions with a retention of their own, and a node that does not say, leave it open what others lose.
-  const mayLose =
-    isLess && (lost > 0n || going.data === undefined || Object.keys(regionRetention).length > 0);
+  const isAsking = isLess && !losses.isSettled;
+  const lost = isLess && !isAsking ? lossesText(losses) : undefined;
   const isChanged = words.length > 3;
   return (
     <ActionDialog
       title={`Change ${name.stream}`}
       verb="Change it"
       command={isChanged ? [...words, ...ofTenant] : undefined}
-      isReady={isReady && isChanged && !isOvertaken && !(isLess && going.isLoading)}
-      confirm={mayLose ? name.stream : undefined}
+      isReady={isReady && isChanged && !isOvertaken && !isAsking}
+      confirm={isAsking || lost !== undefined ? name.stream : undefined}
       act={update}
       onRun={() => {
         if (typeof read === 'string') return;
@@ -92,18 +100,24 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
         <p>With more partitions many keys move to others. What was published before stays where it is.</p>
       )}
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
+      <RegionRetentionFields value={own} onChange={setOwn} />
+      {isOther && (
+        <div className="stack" role="status">
+          {losses.answers.map(
+            ({ region, diskFullAtMs }) =>
+              diskFullAtMs !== undefined && (
+                <p key={region} className="wrong">
+                  A disk of region {region} is full on {day(diskFullAtMs)} if events go on coming as now,
+                  before this lets any go.
+                </p>
+              ),
+          )}
+          {isAsking && <p>Asking every region what would go…</p>}
+          {lost !== undefined && <p>At once and for good, this drops {lost}.</p>}
+        </div>
+      )}
+      {isLess && <TroubleNote trouble={losses.trouble} />}
       <MinRegionsField value={regions} onChange={setRegions} />
-      {isOther && going.data?.diskFullAtMs !== undefined && (
-        <p className="wrong">
-          A disk of region {going.data.region} is full on {day(going.data.diskFullAtMs)} if events go on
-          coming as now, before this lets any go.
-        </p>
-      )}
-      {lost > 0n && (
-        <p>
-          {counted(lost, 'event')} of this region would go at once, for good. Other regions drop them too.
-        </p>
-      )}
       <LabelsField value={labels} onChange={setLabels} />
     </ActionDialog>
   );

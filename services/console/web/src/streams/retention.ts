@@ -8,20 +8,24 @@ export type Retention = Pick<StreamSettings, 'retentionMs' | 'retentionBytes'>;
 
 /** No bound, where a region has a retention of its own. */
 const NO_BOUND = 2n ** 64n - 1n;
+const FOREVER = 'forever';
+const ALL = 'all';
 const SHORTEST = 60_000n;
 
 const TIMES = { d: 86_400_000n, h: 3_600_000n, m: 60_000n, s: 1000n, ms: 1n };
 const SIZES = { TiB: 1n << 40n, GiB: 1n << 30n, MiB: 1n << 20n, KiB: 1n << 10n, B: 1n };
 
-/** What is wrong with a time for which events are kept; undefined: nothing, as where it is left out. */
-export function ageError(text: string): string | undefined {
+/** What is wrong with a time for which events are kept; undefined: nothing, as where it is left out. A region's own may be `forever`. */
+export function ageError(text: string, isOwn = false): string | undefined {
+  if (isOwn && text.trim() === FOREVER) return undefined;
   const ms = read(text, TIMES);
   if (ms === undefined && text.trim() !== '') return 'Write it as 7d, 36h or 90m.';
   return ms !== undefined && ms < SHORTEST ? 'At least a minute: 1m.' : undefined;
 }
 
-/** The same of a size. */
-export function sizeError(text: string): string | undefined {
+/** The same of a size. A region's own may be `all`. */
+export function sizeError(text: string, isOwn = false): string | undefined {
+  if (isOwn && text.trim() === ALL) return undefined;
   const size = read(text, SIZES);
   if (size === undefined && text.trim() !== '') return 'Write it as 10GiB or 500MiB.';
   return size === 0n ? 'That would keep nothing.' : undefined;
@@ -34,30 +38,31 @@ export function timeOf(text: string): bigint | undefined {
 
 /** Reads both, which must be right. */
 export function retentionOf(age: string, size: string): Retention {
-  const [ms, most] = [read(age, TIMES), read(size, SIZES)];
+  const ms = age.trim() === FOREVER ? NO_BOUND : read(age, TIMES);
+  const most = size.trim() === ALL ? NO_BOUND : read(size, SIZES);
   return {
     ...(ms !== undefined && { retentionMs: ms }),
     ...(most !== undefined && { retentionBytes: most }),
   };
 }
 
-/** As it is typed; nothing: no bound. */
+/** As it is typed; nothing: it is absent. */
 export function ageText(ms: bigint | undefined): string {
-  return written(ms, TIMES);
+  return ms === NO_BOUND ? FOREVER : written(ms, TIMES);
 }
 
 export function sizeText(size: bigint | undefined): string {
-  return written(size, SIZES);
+  return size === NO_BOUND ? ALL : written(size, SIZES);
 }
 
 /** The options that change one into the other. */
 export function retentionWords(before: Retention, after: Retention): string[] {
   const age =
-    after.retentionMs === before.retentionMs ? [] : ['--retention', ageText(after.retentionMs) || 'forever'];
+    after.retentionMs === before.retentionMs ? [] : ['--retention', ageText(after.retentionMs) || FOREVER];
   const size =
     after.retentionBytes === before.retentionBytes
       ? []
-      : ['--retention-bytes', sizeText(after.retentionBytes) || 'all'];
+      : ['--retention-bytes', sizeText(after.retentionBytes) || ALL];
   return [...age, ...size];
 }
 
@@ -84,7 +89,9 @@ export function keptText({ retentionMs, retentionBytes }: Retention, isOwn = fal
 function read(text: string, units: Readonly<Record<string, bigint>>): bigint | undefined {
   const [, number = '', unit = ''] = /^\s*(\d+)\s*([A-Za-z]+)\s*$/.exec(text) ?? [];
   const size = Object.hasOwn(units, unit) ? units[unit] : undefined;
-  return number === '' || size === undefined ? undefined : BigInt(number) * size;
+  const value = number === '' || size === undefined ? undefined : BigInt(number) * size;
+  // More fits into no call.
+  return value !== undefined && value < NO_BOUND ? value : undefined;
 }
 
 /** In the largest unit that says it all. */

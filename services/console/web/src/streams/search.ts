@@ -1,6 +1,6 @@
 // What the addresses of these pages say.
 
-import { choice, positive, text } from '../text/address';
+import { choice, flag, positive, text } from '../text/address';
 
 type Search = Record<string, unknown>;
 
@@ -44,14 +44,14 @@ export function parseGaps(search: Search): GapsSearch {
 }
 
 /** What can be done with a stream from each of its pages. */
-export type StreamAction = 'publish' | 'change' | 'delete';
+export type StreamAction = 'publish' | 'change' | 'trim' | 'delete';
 
 export interface StreamSearch {
   do?: StreamAction | undefined;
 }
 
 export function parseStream(search: Search): StreamSearch {
-  return { do: choice(search.do, ['publish', 'change', 'delete']) };
+  return { do: choice(search.do, ['publish', 'change', 'trim', 'delete']) };
 }
 
 export interface LanesSearch extends StreamSearch {
@@ -67,10 +67,18 @@ export function parseLanes(search: Search): LanesSearch {
 export interface EventsSearch extends StreamSearch {
   /** Where reading begins, as `meridian consume --from` takes it; absent: at the end. */
   from?: string | undefined;
+  /** Only the latest event of each key. */
+  latest?: true | undefined;
   key?: string | undefined;
   text?: string | undefined;
 }
 
 export function parseEvents(search: Search): EventsSearch {
-  return { ...parseStream(search), from: text(search.from), key: text(search.key), text: text(search.text) };
+  return {
+    ...parseStream(search),
+    from: text(search.from),
+    latest: flag(search.latest),
+    key: text(search.key),
+    text: text(search.text),
+  };
 }

@@ -2,7 +2,8 @@
 
 import type { StreamSettings } from '../gen/meridian/v1/streams_pb';
 import { minRegionsWords } from './min-regions';
-import { type Retention, retentionWords } from './retention';
+import { type Keeping, ownWords } from './region-retention';
+import { retentionWords } from './retention';
 
 export const MOST_PARTITIONS = 1024;
 const NAME_BYTES = 249;
@@ -12,7 +13,7 @@ const LABEL_VALUE_BYTES = 256;
 
 export type Labels = Readonly<Record<string, string>>;
 /** What a stream keeps, and where events are before they are acknowledged. */
-type Promised = Retention & Partial<Pick<StreamSettings, 'minRegions'>>;
+type Promised = Keeping & Partial<Pick<StreamSettings, 'minRegions'>>;
 
 /** What is wrong with the name of a stream, tenant or region; undefined: nothing. */
 export function nameError(name: string): string | undefined {
@@ -88,6 +89,7 @@ export function updateWords(
     name,
     ...(Number(partitions) === before.partitions ? [] : ['--partitions', partitions]),
     ...retentionWords(before, promised),
+    ...ownWords(before, promised),
     ...minRegionsWords(before.minRegions, promised.minRegions),
     ...set.flatMap(([key, value]) => option('--label', `${key}=${value}`)),
     ...removed.flatMap((key) => option('--remove-label', key)),

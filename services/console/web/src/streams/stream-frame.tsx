@@ -11,6 +11,7 @@ import { PublishDialog } from './events/publish-dialog';
 import type { Source } from './events/reading';
 import type { StreamAction } from './search';
 import { SYSTEM } from './tenants';
+import { TrimDialog } from './trim/trim-dialog';
 
 const EXACT = { exact: true, includeSearch: false };
 
@@ -32,6 +33,7 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
   const may: Record<StreamAction, boolean> = {
     publish: useMay('publish', resource) && isOwn,
     change: useMay('manage-streams', resource) && isOwn,
+    trim: useMay('manage-streams', resource) && isOwn,
     delete: useMay('manage-streams', resource) && isOwn,
   };
   const mayConsume = useMay('consume', resource);
@@ -51,6 +53,7 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
           <span className="row">
             {button('publish', 'Publish…')}
             {button('change', 'Change…')}
+            {button('trim', 'Trim…')}
             {button('delete', 'Delete…')}
           </span>
         )
@@ -79,6 +82,9 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
       )}
       {stream !== undefined && action === 'change' && may.change && (
         <ChangeDialog stream={stream} onClose={close} />
+      )}
+      {stream !== undefined && action === 'trim' && may.trim && (
+        <TrimDialog stream={stream} onClose={close} />
       )}
       {stream !== undefined && action === 'delete' && may.delete && (
         <DeleteDialog stream={stream} onClose={close} />

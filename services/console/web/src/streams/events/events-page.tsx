@@ -17,13 +17,14 @@ import { TroubleNote } from '../../ui/trouble-note';
 import { useNow } from '../../ui/use-now';
 import { useTyping } from '../../ui/use-typing';
 import { type Origins, useOrigins } from '../origins';
+import type { EventsSearch } from '../search';
 import { StreamFrame } from '../stream-frame';
 import { useTenantWords } from '../tenants';
 import { csv } from './csv';
 import { EventDialog } from './event-dialog';
 import type { Filter } from './filter';
-import { cursorText, parseFrom } from './from';
-import { FromField } from './from-field';
+import { cursorText, latestFrom, parseFrom } from './from';
+import { FromField, START } from './from-field';
 import type { EventItem, Item } from './item';
 import { Reading, type Source } from './reading';
 import { rows } from './row';
@@ -73,14 +74,15 @@ interface EventsPanelProps {
   onAgain: () => void;
 }
 
-function EventsPanel({ source, from, origins, onAgain }: EventsPanelProps) {
-  const { key, text } = route.useSearch();
+function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProps) {
+  const { key, text, latest: isLatest = false } = route.useSearch();
+  const from = isLatest ? latestFrom(chosen) : chosen;
   const navigate = route.useNavigate();
   const filter = useMemo<Filter>(() => ({ key, text }), [key, text]);
-  const { tail, shown } = useTail(source, from, filter, origins);
+  const { tail, shown } = useTail(source, from, isLatest, filter, origins);
   const ofTenant = useTenantWords(source.tenant);
   const [opened, setOpened] = useState<EventItem>();
-  const change = (to: { from?: string | undefined; key?: string | undefined; text?: string | undefined }) =>
+  const change = (to: EventsSearch) =>
     void navigate({ search: (before) => ({ ...before, ...to }), replace: true });
   const { phase, items } = shown;
   return (
@@ -104,7 +106,12 @@ function EventsPanel({ source, from, origins, onAgain }: EventsPanelProps) {
       }
     >
       <div className="fields">
-        <FromField from={from} onChange={(to) => change({ from: to === 'end' ? undefined : to })} />
+        <FromField
+          key={String(isLatest)}
+          from={from}
+          {...(isLatest && { places: [START], hasTime: false })}
+          onChange={(to) => change({ from: to === 'end' ? undefined : to })}
+        />
         <FilterField
           label="Key"
           hint="The whole key"
@@ -118,17 +125,41 @@ function EventsPanel({ source, from, origins, onAgain }: EventsPanelProps) {
           onChange={(to) => change({ text: to })}
         />
       </div>
+      <label className="check">
+        <input
+          type="checkbox"
+          checked={isLatest}
+          onChange={({ target }) => change({ latest: target.checked || undefined })}
+        />
+        Latest of each key
+      </label>
+      {isLatest && (
+        <p className="fine">
+          First the latest event of each key that is not deleted, and all without a key. Then events as they
+          are published: a key may come again, and one without a value is deleted.
+        </p>
+      )}
       <div className="row">
         <Said shown={shown} />
         <Taking source={source} shown={shown} />
       </div>
       {shown.error !== undefined && <TroubleNote trouble={explain(shown.error)} />}
       {items.length > 0 ? (
-        <Items items={items} origins={origins} onOpen={setOpened} />
+        <Items key={String(isLatest)} items={items} origins={origins} onOpen={setOpened} />
       ) : (
         <Empty>{phase === 'reading' ? <Waiting shown={shown} from={from} /> : 'Nothing came yet.'}</Empty>
       )}
-      <CommandLine words={['consume', source.stream, '--from', from, '--with-metadata', ...ofTenant]} />
+      <CommandLine
+        words={[
+          'consume',
+          source.stream,
+          '--from',
+          from,
+          ...(isLatest ? ['--latest-by-key'] : []),
+          '--with-metadata',
+          ...ofTenant,
+        ]}
+      />
       {opened !== undefined && (
         <EventDialog source={source} item={opened} origins={origins} onClose={() => setOpened(undefined)} />
       )}
@@ -136,18 +167,26 @@ function EventsPanel({ source, from, origins, onAgain }: EventsPanelProps) {
   );
 }
 
-function useTail(source: Source, from: string, filter: Filter, origins: Origins) {
+function useTail(
+  { tenant, stream }: Source,
+  from: string,
+  isLatest: boolean,
+  filter: Filter,
+  origins: Origins,
+) {
   const client = useClient(EventService);
   const cache = useQueryClient();
   const names = useRef(origins);
   useEffect(() => {
     names.current = origins;
   }, [origins]);
-  const [tail] = useState(() => {
+  // Another reading in the same panel: who ticks the box keeps the focus.
+  const tail = useMemo(() => {
     // An address that makes no sense is read from the end.
     const place = parseFrom(from, Date.now()) ?? { at: 'end' };
-    return new Tail(new Reading(client, source, place), (region) => names.current.nameOf(region), filter);
-  });
+    const reading = new Reading(client, { tenant, stream }, place, isLatest);
+    return new Tail(reading, (region) => names.current.nameOf(region));
+  }, [client, tenant, stream, from, isLatest]);
   useEffect(() => {
     tail.run();
     return () => tail.pause();

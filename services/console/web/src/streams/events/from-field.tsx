@@ -6,23 +6,27 @@ import { TimeField } from './time-field';
 /** As an address has it, and as people say it. */
 export type NamedPlace = readonly [from: string, name: string];
 
+export const START: NamedPlace = ['start', 'The first event'];
+
 const PLACES: readonly NamedPlace[] = [
   ['end', 'Now'],
   ['-5m', '5 minutes ago'],
   ['-1h', 'An hour ago'],
   ['-1d', 'A day ago'],
-  ['start', 'The first event'],
+  START,
 ];
 
 interface FromFieldProps {
   /** As an address has it. */
   from: string;
   places?: readonly NamedPlace[];
+  /** False: no time is offered. */
+  hasTime?: boolean;
   onChange: (from: string) => void;
 }
 
 /** Where reading begins: a place, a time or a cursor. */
-export function FromField({ from, places = PLACES, onChange }: FromFieldProps) {
+export function FromField({ from, places = PLACES, hasTime = true, onChange }: FromFieldProps) {
   const isPlace = places.some(([place]) => place === from);
   const parsed = parseFrom(from, Date.now());
   const [typed, setTyped] = useState<'time' | 'cursor'>();
@@ -42,7 +46,7 @@ export function FromField({ from, places = PLACES, onChange }: FromFieldProps) {
                 {name}
               </option>
             ))}
-            <option value="time">A time…</option>
+            {hasTime && <option value="time">A time…</option>}
             <option value="cursor">A cursor…</option>
           </select>
         )}

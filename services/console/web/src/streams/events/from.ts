@@ -31,6 +31,11 @@ export function parseFrom(text: string, now: number): From | undefined {
   return cursor === undefined ? undefined : { at: 'cursor', cursor };
 }
 
+/** Where a reader of the latest event of each key begins: a node takes no time for it, and not the end. */
+export function latestFrom(from: string): string {
+  return parseFrom(from, 0)?.at === 'cursor' ? from : 'start';
+}
+
 /** `-5m`, `2024-03-04`, `2024-03-04T12:00:00Z`, or seconds or milliseconds since 1970. */
 export function moment(text: string, now: number): number | undefined {
   const ago = /^-(\d{1,9})([smhdw])$/.exec(text);

@@ -45,6 +45,8 @@ export class Reading {
     private readonly client: Client<typeof EventService>,
     private readonly source: Source,
     private readonly from: From,
+    /** Only the latest event of each key: from the start or a cursor. */
+    private readonly isLatest = false,
   ) {}
 
   /** From where another reading would go on; undefined: it has not begun. */
@@ -81,6 +83,7 @@ export class Reading {
       creditBytes: CREDIT_BYTES,
       maxMessageBytes: MESSAGE_BYTES,
       format: SubscribeStart_Format.EVENTS,
+      latestByKey: this.isLatest,
       // A cursor does not hold it.
       ...(this.from.at === 'time' && { notBeforeMs: BigInt(this.from.ms) }),
     };
@@ -99,6 +102,9 @@ export class Reading {
   #take(response: SubscribeResponse['response'], reader: Reader): void {
     switch (response.case) {
       case 'started':
+        if (this.isLatest && !response.value.latestByKey) {
+          throw new ConnectError('this node would give every event', Code.Unimplemented);
+        }
         this.#position.begin(response.value.cursor);
         break;
       case 'events': {

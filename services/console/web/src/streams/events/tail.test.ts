@@ -8,6 +8,7 @@ import {
   SubscribeResponseSchema,
   type SubscribeStart,
 } from '../../gen/meridian/v1/events_pb';
+import { type From, latestFrom } from './from';
 import type { EventItem } from './item';
 import { Reading } from './reading';
 import { Tail } from './tail';
@@ -31,8 +32,14 @@ const mark = (cursor: number) =>
   answer({ case: 'mark', value: { cursor: Uint8Array.of(cursor), caughtUp: true } });
 const started = answer({ case: 'started', value: { cursor: Uint8Array.of(1) } });
 
+type Told = (ReturnType<typeof answer> | ConnectError)[];
+
 /** A node that gives one list after the other, then nothing more; an error where one is in it. */
-function node(...lists: (ReturnType<typeof answer> | ConnectError)[][]) {
+function node(...lists: Told[]) {
+  return nodeRead({ at: 'end' }, false, lists);
+}
+
+function nodeRead(from: From, isLatest: boolean, lists: Told[]) {
   const asked: SubscribeStart[] = [];
   const transport = createRouterTransport(({ rpc }) => {
     rpc(EventService.method.read, async function* (start, { signal }) {
@@ -47,7 +54,8 @@ function node(...lists: (ReturnType<typeof answer> | ConnectError)[][]) {
   const reading = new Reading(
     createClient(EventService, transport),
     { tenant: 'default', stream: 's' },
-    { at: 'end' },
+    from,
+    isLatest,
   );
   return { asked, tail: new Tail(reading, (region) => `r${region}`) };
 }
@@ -80,6 +88,37 @@ test('what asking again would not change ends it, and says why', async () => {
   tail.run();
   await until(() => expect(tail.shown().phase).toBe('ended'));
   expect(tail.shown().error).toBeInstanceOf(ConnectError);
+});
+
+test('the latest of each key is asked for again after a pause', async () => {
+  const begun = answer({ case: 'started', value: { cursor: Uint8Array.of(1), latestByKey: true } });
+  const { asked, tail } = nodeRead({ at: 'start' }, true, [
+    [begun, some(4, 4), mark(2)],
+    [begun, some(9, 9)],
+  ]);
+  tail.run();
+  await until(() => expect(tail.shown().isCaughtUp).toBe(true));
+  tail.pause();
+  tail.run();
+  await until(() => expect(offsets(tail)).toEqual([9, 4]));
+  tail.pause();
+  expect(asked.map(({ from, latestByKey }) => [from.case, latestByKey])).toEqual([
+    ['earliest', true],
+    ['cursor', true],
+  ]);
+});
+
+test('what an older node gives is not shown as the latest of each key', async () => {
+  const { tail } = nodeRead({ at: 'start' }, true, [[started, some(0, 2)]]);
+  tail.run();
+  await until(() => expect(tail.shown().phase).toBe('ended'));
+  expect([tail.shown().read, ConnectError.from(tail.shown().error).code]).toEqual([0, Code.Unimplemented]);
+});
+
+test('the latest of each key is read from the start or a cursor', () => {
+  const cursor = 'A'.repeat(28);
+  for (const from of ['end', '-5m', '2024-03-04', 'start', '?']) expect(latestFrom(from), from).toBe('start');
+  expect(latestFrom(cursor)).toBe(cursor);
 });
 
 test('a filter says what it left out, and gives back what is still held', async () => {

@@ -80,10 +80,7 @@ export class Tail implements Reader {
   constructor(
     private readonly reading: Pick<Reading, 'run' | 'cursor'>,
     private readonly nameOf: RegionNames,
-    filter: Filter = {},
-  ) {
-    this.#matches = matcher(filter);
-  }
+  ) {}
 
   readonly subscribe = (listener: () => void): (() => void) => {
     this.#listeners.add(listener);

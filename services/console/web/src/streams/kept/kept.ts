@@ -5,6 +5,7 @@ import type { GetRetentionResponse, KeptLane } from '../../gen/meridian/v1/clust
 import { bytes, counted, span } from '../../text/human';
 import type { Tone } from '../../ui/state';
 import { keptText } from '../retention';
+import { dueOf, lostOf } from './losses';
 
 export interface KeptRow {
   region: string;
@@ -50,7 +51,7 @@ export function isWorthSaying({ isBound, diskFullAtMs, goes: going }: KeptRow): 
 }
 
 function goes({ lanes, retentionMs, retentionBytes, nowMs }: GetRetentionResponse): Going[] {
-  const due = lanes.filter((lane) => events(lane) > 0n);
+  const due = lanes.filter((lane) => dueOf(lane) > 0n);
   const unread = due.filter(({ unreadBy }) => unreadBy.length > 0);
   const held = unread.filter(({ isHeld }) => isHeld);
   const lost = unread.filter(({ isHeld }) => !isHeld);
@@ -72,16 +73,8 @@ function goes({ lanes, retentionMs, retentionBytes, nowMs }: GetRetentionRespons
   return when.length === 0 ? [] : [{ tone: 'quiet', text: when.join(', or ') }];
 }
 
-/** How many events of a lane are due. */
-function events({ first, keptFrom }: KeptLane): bigint {
-  return keptFrom > first ? keptFrom - first : 0n;
-}
-
 function sum(lanes: readonly KeptLane[]): string {
-  return counted(
-    lanes.reduce((all, lane) => all + events(lane), 0n),
-    'event',
-  );
+  return counted(lostOf({ lanes }), 'event');
 }
 
 function readers(lanes: readonly KeptLane[]): string {

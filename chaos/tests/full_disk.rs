@@ -215,16 +215,20 @@ impl Bus {
         })
     }
 
-    /// The first event that somebody gets who reads from the start.
-    fn first_from_the_start(&self, stream: &str) -> u64 {
+    /// The first event that somebody gets who reads from the start, and up to where he is told before that events are missing.
+    fn first_from_the_start(&self, stream: &str) -> (u64, u64) {
         let endpoint = vec![self.world.endpoint("us").to_owned()];
         self.runtime.block_on(async {
             let client = Client::connect(endpoint, ClientOptions::default()).expect("a client");
             let mut consumer = client.consumer(stream, ConsumerOptions::default()).expect("a consumer");
+            let mut missing = 0;
             loop {
                 match consumer.next().await.expect("it reads") {
-                    Item::Event(event) => break event.offset.0,
-                    Item::Gap(gap) => panic!("{gap:?}"),
+                    Item::Event(event) => break (event.offset.0, missing),
+                    Item::Gap(gap) => {
+                        assert_eq!(gap.first.0, missing, "{gap:?}");
+                        missing = gap.next.0;
+                    }
                     Item::Mark(_) => {}
                 }
             }
@@ -285,9 +289,22 @@ fn where_the_oldest_events_may_go_publishing_goes_on() {
     for _ in 0..60 {
         bus.publish_in_time(STREAM);
     }
-    assert_eq!((bus.first_from_the_start(STREAM), bus.check(STREAM)), (0, 1), "eu has what is gone here");
+    assert_eq!(
+        (bus.first_from_the_start(STREAM), bus.check(STREAM)),
+        ((0, 0), 1),
+        "eu has what is gone here"
+    );
+    let gaps: Vec<serde_json::Value> =
+        bus.world.cli(&["gap", "list", "--json", "--region", "us"]).ok().json();
+    assert!(gaps.iter().all(|gap| gap["dropped_early"] == true && gap["stream"] == STREAM), "{gaps:?}");
+    assert_eq!(gaps.first().map(|gap| &gap["first"]), Some(&0.into()), "{gaps:?}");
     bus.world.kill9("eu");
     let first = bus.check(STREAM);
     assert!(bus.metric(EARLY) >= first && first > 1, "they are counted");
+    let (from_the_start, missing) = bus.first_from_the_start(STREAM);
+    assert!(
+        from_the_start >= first && missing == from_the_start,
+        "he is told of {missing} of {from_the_start}"
+    );
     assert_eq!(bus.check(ARCHIVE), 1, "what is kept for ever stays");
 }

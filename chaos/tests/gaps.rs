@@ -177,3 +177,41 @@ fn who_was_away_gets_what_anybody_has_and_lists_the_rest() {
     assert_eq!(read(&world, "eu", KEPT), (events(KEPT, 0..ALL), vec![]));
     assert_eq!(read(&world, "eu", GONE), (got, told));
 }
+
+#[test]
+fn a_gap_heals_when_a_region_comes_back_that_has_the_events() {
+    let mut world = World::start(Setup { settings: Some(soon), ..Setup::default() });
+    let create = ["stream", "create", KEPT, "--partitions", "1", "--retention-bytes", "1GiB"];
+    let archives = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
+    let _ = world.cli(&[&create[..], &archives].concat()).ok();
+    publish(&world, KEPT, 0..BEFORE);
+    assert_eq!(world.agree(KEPT, WITHIN).events, BEFORE);
+    world.kill9("eu");
+    publish(&world, KEPT, BEFORE..BEFORE + MEANWHILE);
+    publish(&world, KEPT, BEFORE + MEANWHILE..ALL);
+    assert_eq!(read_all(&world, "ap", KEPT), (events(KEPT, 0..ALL), vec![]));
+    keep_little(&world, &[KEPT]);
+    until("us has dropped the beginning", WITHIN, || {
+        if has_marked(world.node_folder("us"), KEPT) { Err("it is there".to_owned()) } else { Ok(()) }
+    });
+    world.kill9("ap");
+    world.kill9("us");
+    world.launch("us");
+    world.start_again("eu");
+    world.wait_ready("us");
+
+    let listed =
+        |world: &World| -> Vec<Value> { world.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json() };
+    let (_, told) = read_all(&world, "eu", KEPT);
+    assert_eq!(told.first().map(|gap| gap.start), Some(BEFORE), "nobody in reach has them");
+    assert_eq!(listed(&world)[0]["unasked"], serde_json::json!(["ap"]));
+
+    world.start_again("ap");
+    until("eu knows that ap has them", WITHIN, || {
+        let gaps = listed(&world);
+        if gaps[0]["held_by"] == serde_json::json!(["ap"]) { Ok(()) } else { Err(format!("{gaps:?}")) }
+    });
+    assert_eq!(read(&world, "eu", KEPT), (events(KEPT, 0..ALL), vec![]));
+    let (_, metrics) = get(world.admin("eu"), "/metrics").expect("metrics");
+    assert!(metrics.lines().any(|line| line == "meridian_gap_events{region=\"eu\"} 0"), "{metrics}");
+}

@@ -71,6 +71,22 @@ fn what_is_not_kept_leaves_every_disk_and_who_was_away_goes_on_behind_it() {
         }
     });
 
+    // A group, and what is kept, are as before on a node that makes its index anew.
+    let member = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
+    assert!(!world.cli(&member).ok().stdout.is_empty());
+    let kept = read(&world, "us");
+    let rebuild = ["node", "rebuild-index"];
+    let _ = world.with_config(&rebuild, "us").failed_saying(&["is in use"]);
+    world.terminate("us");
+    let _ = world.with_config(&rebuild, "us").ok();
+    assert!(!world.node_folder("us").join("index").exists());
+    world.start_again("us");
+    until("us keeps what it kept before", WITHIN, || {
+        let now = read(&world, "us");
+        if now == kept { Ok(()) } else { Err(format!("{} events, before {}", now.len(), kept.len())) }
+    });
+    assert!(world.cli(&member).ok().stdout.is_empty(), "the group has handled all of them");
+
     let delete = ["stream", "delete", STREAM, "--yes", "--region", "us"];
     let _ = world.cli(&delete).ok();
     for region in ["us", "eu", "ap"] {

@@ -121,7 +121,7 @@ groups:
           unless max by (region) (meridian_gap_events) <= max by (region) (meridian_gap_events offset 1d)
         labels: {severity: critical}
         annotations:
-          summary: "Region {{ $labels.region }} misses {{ $value }} events: they were dropped everywhere before it had read them"
+          summary: "Region {{ $labels.region }} misses {{ $value }} events, and no other region has them"
           runbook_url: docs/runbook.md#meridianeventsmissed
 
       - alert: MeridianDropsEarly

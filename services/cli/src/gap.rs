@@ -1,4 +1,4 @@
-//! `meridian gap list`: events that a region never got, as they were gone everywhere else before it could copy them.
+//! `meridian gap list`: events that a region lacks: they were gone everywhere else before it could copy them, or a full disk has dropped them.
 
 use std::time::Duration;
 
@@ -54,6 +54,8 @@ struct Row {
     expired: bool,
     /// Regions from which readers get the events.
     held_by: Vec<String>,
+    /// The region had them, and a full disk has dropped them.
+    dropped_early: bool,
 }
 
 impl Row {
@@ -71,11 +73,15 @@ impl Row {
             unasked: gap.unasked,
             expired: gap.is_expired,
             held_by: gap.held_by,
+            dropped_early: gap.dropped_early,
         }
     }
 
     fn why(&self) -> String {
-        let mut why = format!("dropped before {} had read them", self.region);
+        let mut why = match self.dropped_early {
+            true => format!("dropped early: a disk of {} was full", self.region),
+            false => format!("dropped before {} had read them", self.region),
+        };
         if !self.unasked.is_empty() {
             why += &format!(", and {} could not be asked", self.unasked.join(" and "));
         }
@@ -156,7 +162,8 @@ mod tests {
             ..RegionGap::default()
         };
         let held = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
-        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), held];
+        let early = RegionGap { dropped_early: true, ..gap(0, 7, &[], false) };
+        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), held, early];
         let rows = rows.map(|gap| Row::new("eu", gap));
         let page = page(&rows);
         let lines: Vec<Vec<&str>> =
@@ -171,5 +178,6 @@ mod tests {
             "eu orders 0 us 7 2025-12-24T03:31:42Z dropped before eu had read them, and ap could not be asked"
         );
         assert!(line(3).ends_with("and ap could not be asked; readers get them from ap"));
+        assert!(line(4).ends_with("dropped early: a disk of eu was full"));
     }
 }

@@ -40,6 +40,8 @@ pub enum Command {
     Drain(Drain),
     /// Take a drained or lost node out of the cluster for good: neither its id nor its disk is taken again.
     Remove(Remove),
+    /// Have a node that is stopped make its index anew from its volume at its next start. No event is lost by that.
+    RebuildIndex(RebuildIndex),
 }
 
 const ADD: &str = "Admit a new node to the cluster, or make the new addresses of a known one known. The same again is no \
@@ -125,6 +127,14 @@ pub struct Remove {
     target: Target,
 }
 
+/// `node rebuild-index`.
+#[derive(Debug, Args)]
+pub struct RebuildIndex {
+    /// The node's configuration.
+    #[arg(long, value_name = "FILE", default_value = "node.toml")]
+    config: PathBuf,
+}
+
 /// A node, as its own region knows it, or another where that is silent.
 #[derive(Debug, PartialEq, Serialize)]
 struct Row {
@@ -160,6 +170,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::Show(args) => show::run(args).await,
         Command::Add(args) => add(args).await,
         Command::Drain(args) => drain(args).await,
+        Command::RebuildIndex(args) => rebuild_index(&args.config),
         Command::Remove(args) => {
             let Node { id, region, names } = args.target.node(&args.node, args.timeout).await?;
             region.admin.remove_node(id).await?;
@@ -243,6 +254,16 @@ async fn add(args: Add) -> Outcome {
     } else {
         eprintln!("node {node} of region {region} was known; what it says of its addresses counts");
     }
+    Ok(Exit::Ok)
+}
+
+fn rebuild_index(file: &Path) -> Outcome {
+    let bad = |error: &dyn std::error::Error| Failure::input(error.to_string());
+    let config = NodeConfig::load(file).map_err(|error| bad(&error))?;
+    let had_one = folder::Folder::take(&config).and_then(|folder| folder.discard_index());
+    let done =
+        if had_one.map_err(|error| bad(&error))? { "the index is removed" } else { "there is no index" };
+    eprintln!("{done}: start node {}, which then reads its whole volume to make it anew", config.node.id);
     Ok(Exit::Ok)
 }
 

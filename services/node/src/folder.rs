@@ -152,6 +152,8 @@ impl Layout {
 const LOCK: &str = "node.lock";
 /// There once the node has been told that it was removed.
 const REMOVED: &str = "removed";
+/// What an index is called while it is removed.
+const DISCARDED: &str = "index.discarded";
 
 /// A node's data folder, taken: nobody else can have it while this lives.
 pub struct Folder {
@@ -193,6 +195,27 @@ impl Folder {
 }
 
 impl Folder {
+    /// Removes the index, so that the next start makes it anew. Whether there was one.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn discard_index(&self) -> Result<bool, FolderError> {
+        let (index, aside) = (&self.layout.index, self.layout.root.join(DISCARDED));
+        if aside.exists() {
+            std::fs::remove_dir_all(&aside).map_err(io(&aside))?;
+        }
+        if !index.exists() {
+            return Ok(false);
+        }
+        // First out of its place: half of an index would be taken for a damaged one.
+        std::fs::rename(index, &aside).map_err(io(index))?;
+        std::fs::File::open(&self.layout.root)
+            .and_then(|root| root.sync_all())
+            .map_err(io(&self.layout.root))?;
+        std::fs::remove_dir_all(&aside).map_err(io(&aside))?;
+        Ok(true)
+    }
+
     /// Notes that the cluster has removed the node, which is for ever: nobody has to be asked again.
     ///
     /// # Errors

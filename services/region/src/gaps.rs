@@ -13,7 +13,19 @@ use parking_lot::Mutex;
 /// Puts the list where [`GapBoard::open`] is given it from after the next start. Blocks.
 pub type SaveGaps = Box<dyn Fn(&[u8]) + Send + Sync>;
 
-/// Offsets of a lane that the region never got.
+/// Why the region lacks events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// It never got them.
+    Unread,
+    /// A disk was full. A disk may be so for years, so each period has a gap of its own, which expires by itself.
+    DroppedEarly {
+        /// The bus received none of the events before this.
+        period: Timestamp,
+    },
+}
+
+/// Offsets of a lane that the region lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// Of which lane.
@@ -28,12 +40,22 @@ pub struct Gap {
     pub newest: Timestamp,
     /// Regions that could not be asked for them.
     pub unasked: Vec<RegionName>,
+    /// Why they are missing.
+    pub cause: Cause,
 }
 
 impl Gap {
     /// How many events are missing.
     pub fn events(&self) -> u64 {
         self.next.0.saturating_sub(self.first.0)
+    }
+
+    /// The bus received none of the events before this.
+    pub fn oldest(&self) -> Timestamp {
+        match self.cause {
+            Cause::Unread => Timestamp(0),
+            Cause::DroppedEarly { period } => period,
+        }
     }
 
     /// As nodes and callers are told of it.
@@ -45,6 +67,8 @@ impl Gap {
             since_ms: self.since.0,
             newest_ms: self.newest.0,
             unasked: self.unasked.iter().map(ToString::to_string).collect(),
+            dropped_early: self.cause != Cause::Unread,
+            oldest_ms: self.oldest().0,
             ..v1::RegionGap::default()
         }
     }
@@ -55,14 +79,18 @@ impl Gap {
         let unasked = gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();
         let (first, next) = (Offset(gap.first), Offset(gap.next));
         let (since, newest) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
-        (first < next).then_some(Self { lane, first, next, since, newest, unasked })
+        let early = Cause::DroppedEarly { period: Timestamp(gap.oldest_ms) };
+        let cause = if gap.dropped_early { early } else { Cause::Unread };
+        (first < next).then_some(Self { lane, first, next, since, newest, unasked, cause })
     }
 
     /// Takes in one of the same lane that overlaps it, or follows it.
     fn join(&mut self, other: Self) {
         self.first = self.first.min(other.first);
         self.next = self.next.max(other.next);
-        self.since = self.since.min(other.since);
+        // Of a disk that goes on dropping, the last time counts.
+        let is_unread = self.cause == Cause::Unread;
+        self.since = if is_unread { self.since.min(other.since) } else { self.since.max(other.since) };
         self.newest = self.newest.max(other.newest);
         self.unasked.extend(other.unasked);
         self.unasked.sort();
@@ -100,7 +128,8 @@ impl GapBoard {
         for mut gap in gaps {
             let lane = gap.lane;
             let touching = known.range((lane, Offset::ZERO)..=(lane, gap.next));
-            let touching = touching.filter(|(_, other)| other.next >= gap.first);
+            let is_alike = |other: &Gap| other.cause == gap.cause || other.first == gap.first;
+            let touching = touching.filter(|(_, other)| other.next >= gap.first && is_alike(other));
             let touching: Vec<Offset> = touching.map(|((_, first), _)| *first).collect();
             for first in touching {
                 if let Some(other) = known.remove(&(lane, first)) {
@@ -166,6 +195,7 @@ mod tests {
             since: Timestamp(since),
             newest: Timestamp(since / 2),
             unasked: vec![RegionName::new(format!("r{since}")).unwrap()],
+            cause: Cause::Unread,
         }
     }
 
@@ -185,6 +215,23 @@ mod tests {
         let joined = &board.all()[0];
         assert_eq!((joined.events(), joined.newest, joined.unasked.len()), (30, Timestamp(100), 3));
         assert!(!board.add(vec![gap(1, 12, 13, 150)]), "it is part of one");
+    }
+
+    #[test]
+    fn what_a_full_disk_drops_is_one_gap_for_each_period() {
+        let early = |first, next, since, period| Gap {
+            cause: Cause::DroppedEarly { period: Timestamp(period) },
+            ..gap(1, first, next, since)
+        };
+        let board = GapBoard::default();
+        board.add(vec![
+            gap(1, 0, 10, 50),
+            early(10, 20, 100, 5),
+            early(20, 30, 200, 5),
+            early(30, 40, 300, 6),
+        ]);
+        assert_eq!(listed(&board), [(1, 0, 10, 50), (1, 10, 30, 200), (1, 30, 40, 300)]);
+        assert_eq!(of_wire(&to_wire(&board.all())), board.all());
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub use founding::{
     ClusterPlan, Founder, FoundingError, join_cluster, join_region, report_feature_level, until_removed,
     vetting,
 };
-pub use gaps::{Gap, GapBoard, SaveGaps};
+pub use gaps::{Cause, Gap, GapBoard, SaveGaps};
 pub use holders::Holders;
 pub use incarnation::until_restored;
 pub use inputs::Shards;

@@ -1,4 +1,4 @@
-//! What it means for this region that frames were dropped before they came here: which events it misses, and whether it would have kept them.
+//! What it means for this region that frames were dropped before they came here, or here before their time: which events it misses, and whether it would have kept them.
 //!
 //! In: checkpoints that links bring, what this region holds, and what the catalog says is kept. Out: gaps, for all nodes of the region. Must never
 //! let a copy go on without a word of what it leaves out.
@@ -12,17 +12,20 @@ use futures::future::BoxFuture;
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, Keeping};
 use meridian_mirror::DroppedFrames;
-use meridian_shard::{ReadError, Reader};
+use meridian_shard::{EarlyDrop, ReadError, Reader};
 use meridian_storage::Dropped;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
 use parking_lot::Mutex;
 
-use crate::gaps::{self, Gap};
+use crate::gaps::{self, Cause, Gap};
 use crate::region::Region;
 
 /// A gap that has no meaning any more stays listed for so long: somebody may ask why readers were told of it.
 const LISTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// What a full disk drops is told apart in so many periods of its stream's retention.
+const PERIODS: u64 = 16;
 
 /// What a gap means now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +47,13 @@ impl Standing {
             return Self::Over;
         }
         let is_old = own.age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
+        let is_listed = now.0 < gap.since.0.saturating_add(millis(LISTED_FOR));
+        if gap.cause != Cause::Unread {
+            // When a size would have let them go, nobody knows.
+            return if is_old || own.age.is_none() && !is_listed { Self::Over } else { Self::Missed };
+        }
         // What the origin did not keep was not to be kept here either.
         if is_old || is_within(&own, &state.keeping(lane.stream, lane.origin.region)) {
-            let is_listed = now.0 < gap.since.0.saturating_add(millis(LISTED_FOR));
             if is_listed { Self::Expired } else { Self::Over }
         } else {
             Self::Missed
@@ -60,6 +67,11 @@ fn is_within(own: &Keeping, other: &Keeping) -> bool {
     has_bound
         && own.age.unwrap_or(Duration::MAX) <= other.age.unwrap_or(Duration::MAX)
         && own.bytes.unwrap_or(u64::MAX) <= other.bytes.unwrap_or(u64::MAX)
+}
+
+/// When the period began in which an event was received, of a stream that is kept for so long.
+fn period(received: Timestamp, age: Option<Duration>) -> Timestamp {
+    Timestamp(age.map_or(0, |age| received.0 - received.0 % (millis(age) / PERIODS).max(1)))
 }
 
 fn millis(time: Duration) -> u64 {
@@ -96,7 +108,15 @@ impl MissedEvents {
             let first = reader.lane(lane)?.map_or(Offset::ZERO, |state| state.end);
             if first < dropped.end {
                 let (next, newest) = (dropped.end, dropped.last_hlc.time());
-                gaps.push(Gap { lane, first, next, since, newest, unasked: Vec::new() });
+                gaps.push(Gap {
+                    lane,
+                    first,
+                    next,
+                    since,
+                    newest,
+                    unasked: Vec::new(),
+                    cause: Cause::Unread,
+                });
             }
         }
         Ok(gaps)
@@ -141,6 +161,23 @@ impl MissedEvents {
         let events: u64 = missed.iter().map(|(gap, _)| gap.events()).sum();
         tracing::warn!(%shard, events, lanes = missed.len(), "events were dropped everywhere before this region had read them");
         let gaps = missed.into_iter().map(|(gap, _)| Gap { unasked: unasked.clone(), ..gap }).collect();
+        self.list(gaps).await;
+    }
+
+    /// Lists what a full disk has dropped.
+    pub async fn dropped_early(&self, dropped: Vec<EarlyDrop>) {
+        let Some(home) = self.region.0.home() else { return };
+        let (state, since) = (self.catalog.state(), self.clock.now());
+        let gap = |EarlyDrop { lane, first, next, oldest, newest, .. }| {
+            let cause =
+                Cause::DroppedEarly { period: period(oldest, state.keeping(lane.stream, home.region).age) };
+            Gap { lane, first, next, since, newest, unasked: Vec::new(), cause }
+        };
+        self.list(dropped.into_iter().map(gap).collect()).await;
+    }
+
+    /// Has all nodes of the region know of gaps.
+    async fn list(&self, gaps: Vec<Gap>) {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
         region.0.say_all(&Word::Gaps(gaps::to_wire(&gaps)));
         let noted = tokio::task::spawn_blocking(move || {
@@ -201,6 +238,7 @@ mod tests {
             since: Timestamp(3 * DAY),
             newest: Timestamp(2 * DAY),
             unasked: vec![],
+            cause: Cause::Unread,
         };
         let standing =
             |state: &Catalog, region, day| Standing::of(&gap, state, RegionId(region), Timestamp(day * DAY));
@@ -211,6 +249,10 @@ mod tests {
             Standing::Expired,
             "ap keeps no more than the origin, which has dropped it"
         );
+        let early = Gap { cause: Cause::DroppedEarly { period: Timestamp(2 * DAY) }, ..gap.clone() };
+        let at = |time| Standing::of(&early, &state, RegionId(1), Timestamp(time));
+        assert_eq!([at(3 * DAY - 1), at(3 * DAY)], [Standing::Missed, Standing::Over], "it was to keep them");
+        assert_eq!(period(Timestamp(2 * DAY + 7), Some(Duration::from_millis(DAY))), Timestamp(2 * DAY));
         let mut trimmed = Cursor::start(StreamId(1));
         trimmed.set(lane.origin, lane.partition, Offset(19));
         state.apply(Command::new(Timestamp(2), Change::TrimStream(trimmed.clone()))).unwrap();

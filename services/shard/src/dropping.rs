@@ -14,7 +14,7 @@ use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
 use crate::lane_starts::{OldestEvents, drop_before};
 use crate::passed_time::{PassedTime, after};
-use crate::pressure::{Pressure, WhenFull};
+use crate::pressure::{EarlyDrop, Pressure, WhenFull};
 use crate::settling_pace::SettlingPace;
 use crate::{KeepingOf, ReadError, Reader};
 
@@ -53,14 +53,14 @@ impl Default for DroppingConfig {
 }
 
 /// What a pass came to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dropped {
     /// Events that are not kept any more.
     pub events: u64,
     /// Their bytes.
     pub bytes: u64,
     /// Of these events those that retention would have kept, had there been room.
-    pub early: u64,
+    pub early: Vec<EarlyDrop>,
     /// Files that are settled.
     pub settled: u64,
 }
@@ -130,10 +130,11 @@ impl Dropping {
         self.reader.held().begin_pass(now, applied(self.reader.index())?, is_full);
         let held = self.trim(now, &mut dropped)?;
         let missing = self.pressure.missing_room(held);
-        let early = self.pressure.drop_oldest(missing, &mut self.oldest, now)?;
-        dropped.early = early.events;
-        dropped.events += early.events;
-        dropped.bytes += early.bytes;
+        dropped.early = self.pressure.drop_oldest(missing, &mut self.oldest, now)?;
+        for early in &dropped.early {
+            dropped.events += early.events();
+            dropped.bytes += early.bytes;
+        }
         let (last, _) = self.reader.volume().end();
         let mut due = self.due_files(now, last, missing);
         if due.contains(&last) {

@@ -64,7 +64,7 @@ pub use opening::Opening;
 pub use past_producers::past_producer;
 pub use peers::{NoPeers, Peers};
 pub use placement::{ByGroup, Placement, SoleReplica};
-pub use pressure::WhenFull;
+pub use pressure::{EarlyDrop, WhenFull};
 pub use producers::{Producers, Verdict};
 pub use progress::{Progress, Totals};
 pub use quarantine::Quarantine;

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use meridian_storage::WriterHandle;
-use meridian_storage::index::{IndexError, Trimmed};
+use meridian_storage::index::IndexError;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::lane_starts::{OldestEvents, drop_before};
@@ -32,6 +32,30 @@ pub enum WhenFull {
     Refuse,
     /// The oldest events of streams with a retention go early, as far as other regions have read them.
     DropOldest(ReadByAll),
+}
+
+/// Events that went before their retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EarlyDrop {
+    /// Of which lane.
+    pub lane: Lane,
+    /// The first of them.
+    pub first: Offset,
+    /// The offset after the last.
+    pub next: Offset,
+    /// When the bus received the first,
+    pub oldest: Timestamp,
+    /// and the last.
+    pub newest: Timestamp,
+    /// Their bytes.
+    pub bytes: u64,
+}
+
+impl EarlyDrop {
+    /// How many they are.
+    pub fn events(&self) -> u64 {
+        self.next.0.saturating_sub(self.first.0)
+    }
 }
 
 /// See the module.
@@ -86,8 +110,8 @@ impl Pressure {
         missing: u64,
         oldest: &mut OldestEvents,
         now: Timestamp,
-    ) -> Result<Trimmed, IndexError> {
-        let mut dropped = Trimmed::default();
+    ) -> Result<Vec<EarlyDrop>, IndexError> {
+        let (mut dropped, mut bytes, mut events) = (Vec::new(), 0, 0);
         let WhenFull::DropOldest(read_by_all) = self.when_full.clone() else { return Ok(dropped) };
         // Or more would go before the room of what went is free. The file that is written to gives none back.
         let (last, _) = self.reader.volume().end();
@@ -99,30 +123,39 @@ impl Pressure {
             return Ok(dropped);
         }
         let mut lanes = self.lanes_with_retention(oldest)?;
-        while dropped.bytes < wanted
-            && let Some(Reverse((_, lane, start, shard))) = lanes.pop()
+        while bytes < wanted
+            && let Some(Reverse((received, lane, start, shard))) = lanes.pop()
         {
-            let Some(before) = self.portion(lane, start, read_by_all(shard).unwrap_or(Seq(u64::MAX)))? else {
-                continue;
-            };
-            let Trimmed { events, bytes, .. } = drop_before(&self.reader, lane, before, now)?;
-            dropped.events += events;
-            dropped.bytes += bytes;
+            let read = read_by_all(shard).unwrap_or(Seq(u64::MAX));
+            let Some((before, last)) = self.portion(lane, start, read)? else { continue };
+            // A frame that is damaged goes all the same.
+            let newest =
+                self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
+            let gone = drop_before(&self.reader, lane, before, now)?;
+            (bytes, events) = (bytes + gone.bytes, events + gone.events);
+            dropped.push(EarlyDrop {
+                lane,
+                first: start,
+                next: before,
+                oldest: received,
+                newest,
+                bytes: gone.bytes,
+            });
             if let Some(received) = oldest.received(&self.reader, lane, before)? {
                 lanes.push(Reverse((received, lane, before, shard)));
             }
         }
-        if dropped.events > 0 {
+        if events > 0 {
             tracing::warn!(
-                events = dropped.events,
-                bytes = dropped.bytes,
+                events,
+                bytes,
                 "the disk is nearly full: the oldest events went before their retention"
             );
         }
-        let was_stuck = std::mem::replace(&mut self.is_stuck, dropped.bytes < wanted);
+        let was_stuck = std::mem::replace(&mut self.is_stuck, bytes < wanted);
         if self.is_stuck && !was_stuck {
             tracing::warn!(
-                missing = wanted - dropped.bytes,
+                missing = wanted - bytes,
                 "the disk is nearly full, and no more events can go early: what is left has no retention, or other regions have not read it"
             );
         }
@@ -145,15 +178,15 @@ impl Pressure {
         Ok(if makes_room { lanes } else { OldestFirst::new() })
     }
 
-    /// Where a lane begins once it has lost a portion of what others have read; none: they have read nothing of it.
-    fn portion(&self, lane: Lane, start: Offset, read: Seq) -> Result<Option<Offset>, IndexError> {
+    /// Where a lane begins once it has lost a portion of what others have read, and the last frame of that; none: they have read nothing of it.
+    fn portion(&self, lane: Lane, start: Offset, read: Seq) -> Result<Option<(Offset, Seq)>, IndexError> {
         let most = self.writer.file_bytes() / PORTIONS;
         let (mut before, mut bytes) = (None, 0);
         for frame in self.reader.index().read_lane(lane, start, ROWS)? {
             if frame.seq > read || bytes >= most {
                 break;
             }
-            (before, bytes) = (Some(frame.next_offset()), bytes + u64::from(frame.place.len));
+            (before, bytes) = (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.place.len));
         }
         Ok(before)
     }

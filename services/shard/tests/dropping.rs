@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use meridian_shard::{Ack, DroppingConfig, Keeping, KeepingOf, WhenFull};
+use meridian_batch::{BatchBuilder, Codec, Event};
+use meridian_shard::{Ack, DroppingConfig, Keeping, KeepingOf, Publish, WhenFull};
 use meridian_storage::index::MemoryKeyValue;
 use meridian_storage::{Disk, Frame, FrameKind};
-use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq};
+use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp};
 use node::{HOME, Machine, Process, STREAM, home, partition_in, publish, runtime};
 
 const BATCHES: i32 = 300;
@@ -207,14 +208,19 @@ fn a_retry_is_known_when_its_events_are_gone() {
 }
 
 #[test]
-fn a_retention_that_becomes_shorter_holds_at_once() {
+fn a_retention_that_becomes_shorter_holds_at_once_also_for_events_from_2090() {
     let mut machine = Machine::new(4);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = machine.start().expect("a disk that works");
         assert!(process.settled().await);
         let shard = process.host.home_shard(STREAM, partition_in(0)).expect("a shard at home");
-        shard.publish(publish(partition_in(0), 0, 2, 1_000)).await.expect("an ack");
+        let mut batch = BatchBuilder::new(Codec::None);
+        let event = Event { timestamp: Timestamp(3_786_912_000_000), ..Event::default() };
+        [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
+        let batch = batch.build().expect("a small batch");
+        let of_2090 = Publish { batch, producer: None, ..publish(partition_in(0), 0, 2, 0) };
+        shard.publish(of_2090).await.expect("an ack");
         let asked = Arc::new(AtomicU32::new(0));
         let of = asked.clone();
         let shorter: KeepingOf = Arc::new(move |_| {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use meridian_shard::{DroppingConfig, Keeping, KeepingOf, Publish, WhenFull};
+use meridian_shard::{DroppingConfig, EarlyDrop, Keeping, KeepingOf, Publish, WhenFull};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 use node::{HOME, Machine, Process, STREAM, partition_in, publish, runtime};
 
@@ -86,7 +86,10 @@ fn the_oldest_events_make_room_and_what_is_kept_for_ever_stays() {
         let dropping = tokio::spawn({
             let early = early.clone();
             let told = move |dropped: meridian_shard::Dropped| {
-                early.fetch_add(dropped.early, Ordering::Relaxed);
+                assert!(
+                    dropped.early.iter().all(|gone| gone.lane.stream == STREAM && gone.oldest <= gone.newest)
+                );
+                early.fetch_add(dropped.early.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
             };
             let when_full = WhenFull::DropOldest(Arc::new(|_| None));
             async move { host.keep_dropping(SOON, a_year(), when_full, told).await }

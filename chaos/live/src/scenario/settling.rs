@@ -1,4 +1,4 @@
-//! Fault 8: a node has just settled a file of its volume, and loses power within one of the syncs that follow: of the index, which is to know the
+//! Fault 8: a node has just settled a file of its volume, and is killed or loses power within one of the syncs that follow: of the index, which is to know the
 //! new places; of the next file, which tells what was released; of what is stored again; or wherever that meets it. What is kept is there, and so
 //! are the newest events of a stream that loses its beginning all the time.
 
@@ -14,7 +14,7 @@ use crate::scenario::{Outcome, Run, Stage};
 use crate::trouble::{Context as _, Trouble};
 use crate::world::{DiskKind, Plan};
 
-/// Whose syncs power goes in, in turn; none: wherever it meets the node.
+/// Whose syncs the node ends in, in turn; none: wherever that meets it.
 const STEPS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME), None];
 /// Whatever is dropped has its file settled at once.
 const AT_ONCE: &[(&str, &str)] = &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
@@ -31,16 +31,24 @@ pub fn run(run: Run) -> Outcome {
     let plan = Plan { storage: AT_ONCE, ..Plan::quorum(1, DiskKind::Power) };
     Stage::play(run, plan, Load::default(), |stage| {
         let short = Short::begin(stage)?;
-        for round in 0..run.rounds(8, 3) as usize {
+        for round in 0..run.rounds(16, 6) as usize {
+            // Each step twice: after a mere kill the system still writes what was not synced.
+            let (turn, loses_power) = (round / 2, round % 2 == 1);
             // So that each node meets each step.
-            let victim = (round + round / STEPS.len()) % stage.world.nodes();
-            let step = STEPS[round % STEPS.len()];
+            let victim = (turn + turn / STEPS.len()) % stage.world.nodes();
+            let step = STEPS[turn % STEPS.len()];
             // A node that has settled files rests for a while. One that starts begins at once.
             stage.world.kill(&[victim])?;
             stage.world.node(victim).power()?.slow_syncs(step.map(|part| (part, SLOW)));
             stage.world.launch(victim)?;
             wait_settled(stage, victim)?;
             match step {
+                Some(part) if !loses_power => {
+                    stage.kill_within_next_sync(victim, part)?;
+                    stage.world.node(victim).power()?.slow_syncs(None);
+                    let name = stage.name(victim);
+                    stage.fault(format!("{name} is killed in a sync of {part}"));
+                }
                 Some(part) => {
                     stage.kill_within_next_sync(victim, part)?;
                     let loss = stage.loss();
@@ -55,7 +63,7 @@ pub fn run(run: Run) -> Outcome {
                 }
                 None => {
                     stage.pause(100);
-                    stage.cut_power(&[victim])?;
+                    if loses_power { stage.cut_power(&[victim])? } else { stage.world.kill(&[victim])? }
                 }
             }
             stage.start_again(&[victim])?;

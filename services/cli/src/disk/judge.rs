@@ -229,7 +229,7 @@ impl Findings {
         for (shard, stored) in &volume.contents.shards {
             if stored.fits_index == Some(false) {
                 let found = format!("the index knows another log of shard {}", names.shard(*shard));
-                let advice = "Move the folder `index` away: the next start makes it anew, which reads the whole volume";
+                let advice = "Run `meridian node rebuild-index`: the next start makes it anew, which reads the whole volume";
                 self.advise(Verdict::Problem, found, advice, FORMATS);
             }
         }

@@ -170,3 +170,38 @@ fn a_store_that_fails_is_given_up_in_words() {
     assert!(refused.contains("AWS_ACCESS_KEY_ID"), "{refused}");
     assert!(user.is_refused("backup verify ftp://x/y").contains("a folder"));
 }
+
+/// A store that gives each request the same answer, in so many parts with a pause before each. Its port.
+fn store_that_answers(status: &'static str, body: &'static str, parts: usize) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten().take(100) {
+            let _ = stream.read(&mut [0; 16 * 1024]);
+            let _ = write!(
+                stream,
+                "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+                body.len()
+            );
+            for part in body.as_bytes().chunks(body.len().div_ceil(parts)) {
+                std::thread::sleep(Duration::from_millis(if parts > 1 { 200 } else { 0 }));
+                let _ = stream.write_all(part);
+            }
+        }
+    });
+    port
+}
+
+#[test]
+fn a_slow_store_is_waited_for_and_a_full_one_is_named() {
+    let user = User(TempDir::new().unwrap());
+    let verify = "backup verify s3://backups/a --timeout 2s";
+    // The answer takes longer than that, and never stands still for so long.
+    let slow = store_that_answers("200 OK", r#"{"cluster":"one that is far away","format":9}"#, 15);
+    let said = at_store(&user, slow, "key", verify).unwrap_err();
+    assert!(said.contains("format 9"), "its last bytes were read: {said}");
+    let full =
+        store_that_answers("507 Insufficient Storage", "<Error><Code>XMinioStorageFull</Code></Error>", 1);
+    let said = at_store(&user, full, "key", verify).unwrap_err();
+    assert!(said.contains("is full") && said.contains("Make room"), "{said}");
+}

@@ -3,9 +3,9 @@
 //! In: a stream's shards. Out: who has which offsets, within seconds. Must never hold up anybody for nodes that were silent a moment ago.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::future::join_all;
+use meridian_region::Gap;
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionName, ShardId, StreamId, Timestamp};
 
 use crate::gateway::Gateway;
@@ -22,6 +22,35 @@ pub(crate) struct Holding {
 
 /// Of each lane.
 pub(crate) type Holdings = BTreeMap<Lane, Vec<Holding>>;
+
+/// What a region was to have before the first events that it has.
+#[derive(Debug, Default)]
+pub(crate) struct Lacking {
+    /// By lane and offset.
+    gaps: Vec<Gap>,
+    /// Where other regions have lanes from.
+    elsewhere: BTreeMap<Lane, Offset>,
+    /// What was received before is not wanted.
+    since: Timestamp,
+    trimmed: Option<Cursor>,
+}
+
+impl Lacking {
+    /// Where a reader begins a lane that this region has from `start` on: it gets what others have, and is told of the rest.
+    pub fn begin(&self, lane: Lane, start: Offset) -> Offset {
+        let elsewhere = self.elsewhere.get(&lane).copied();
+        let mut begin = start;
+        for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest >= self.since) {
+            // Where only its end is wanted, another region knows better from where.
+            let is_held = gap.oldest() < self.since && elsewhere.is_some_and(|first| first < gap.next);
+            if gap.next >= begin && !is_held {
+                begin = begin.min(gap.first);
+            }
+        }
+        let begin = elsewhere.map_or(begin, |first| begin.min(first));
+        begin.max(before(self.trimmed.as_ref(), lane)).min(start)
+    }
+}
 
 impl Gateway {
     /// Whether a node is of another region.
@@ -64,38 +93,31 @@ impl Gateway {
         holdings
     }
 
-    /// Where readers from the start, or from a time, may begin though this region has only later events: where another one has what this one
-    /// was to keep.
-    pub(crate) async fn kept_elsewhere_from(
-        &self,
-        stream: StreamId,
-        since: Option<Timestamp>,
-    ) -> BTreeMap<Lane, Offset> {
-        let state = self.catalog().state();
-        let Some(row) = state.stream(stream).filter(|_| self.may_lack(stream)) else {
-            return BTreeMap::new();
-        };
+    /// What readers from the start, or from a time, are to get or be told of, though this region has only later events.
+    pub(crate) async fn lacking_since(&self, stream: StreamId, since: Option<Timestamp>) -> Lacking {
+        let (state, gaps) = (self.catalog().state(), self.missed_of(stream));
+        let may_lack = self.config().drops_oldest || !gaps.is_empty();
+        let Some(row) = state.stream(stream).filter(|_| may_lack) else { return Lacking::default() };
         let keeping = state.keeping(stream, self.host().home().region);
-        if keeping.bytes.is_some() {
+        let since = self.kept_since(stream).max(since);
+        let held = match keeping.bytes {
             // How much of a lane that would be is known here alone.
-            return BTreeMap::new();
-        }
-        let oldest = |age: Duration| {
-            let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            Timestamp(self.clock().now().0.saturating_sub(age))
+            Some(_) => Holdings::new(),
+            None => self.held_elsewhere(stream, &self.shards_of_stream(row), since).await,
         };
-        let since = keeping.age.map(oldest).max(since);
-        let held = self.held_elsewhere(stream, &self.shards_of_stream(row), since).await;
         let first = |(lane, holdings): (Lane, Vec<Holding>)| {
-            let first = holdings.iter().map(|holding| holding.start).min()?;
-            Some((lane, first.max(before(keeping.trimmed.as_ref(), lane))))
+            Some((lane, holdings.iter().map(|holding| holding.start).min()?))
         };
-        held.into_iter().filter_map(first).collect()
+        let elsewhere = held.into_iter().filter_map(first).collect();
+        Lacking { gaps, elsewhere, since: since.unwrap_or_default(), trimmed: keeping.trimmed }
     }
 
-    /// Whether this region may have less of a stream than it was to keep.
-    fn may_lack(&self, stream: StreamId) -> bool {
-        self.config().drops_oldest || self.misses_events_of(stream)
+    /// From when on this region is to have the events of a stream; none: no time lets them go.
+    pub(crate) fn kept_since(&self, stream: StreamId) -> Option<Timestamp> {
+        let age = self.catalog().state().keeping(stream, self.host().home().region).age?;
+        Some(Timestamp(
+            self.clock().now().0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+        ))
     }
 
     /// The first offset of a lane that was not trimmed.
@@ -107,4 +129,41 @@ impl Gateway {
 
 fn before(trimmed: Option<&Cursor>, lane: Lane) -> Offset {
     trimmed.map_or(Offset::ZERO, |before| before.next(lane.origin, lane.partition))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_region::Cause;
+    use meridian_types::{Origin, Partition, RegionId};
+
+    use super::*;
+
+    #[test]
+    fn a_reader_begins_where_the_region_was_to_have_events() {
+        let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
+        // The event at an offset was received at that time.
+        let early = |first, next| Gap {
+            lane,
+            first: Offset(first),
+            next: Offset(next),
+            since: Timestamp(500),
+            newest: Timestamp(next - 1),
+            unasked: Vec::new(),
+            cause: Cause::DroppedEarly { period: Timestamp(first) },
+        };
+        let begin = |start, since, elsewhere: Option<u64>| {
+            let gaps = vec![early(0, 10), early(20, 30), early(30, 40)];
+            let elsewhere = elsewhere.map(|first| (lane, Offset(first))).into_iter().collect();
+            Lacking { gaps, elsewhere, since: Timestamp(since), trimmed: None }.begin(lane, Offset(start)).0
+        };
+        assert_eq!(begin(40, 0, None), 20, "it is told of all that was dropped up to here");
+        assert_eq!(begin(40, 0, Some(35)), 20, "also where another region has a part");
+        assert_eq!(begin(40, 0, Some(5)), 5);
+        assert_eq!(begin(50, 0, None), 50, "retention has gone on behind them");
+        assert_eq!((begin(40, 25, None), begin(40, 25, Some(25)), begin(40, 30, None)), (20, 25, 30));
+        let mut trimmed = Cursor::start(lane.stream);
+        trimmed.set(lane.origin, lane.partition, Offset(33));
+        let lacking = Lacking { gaps: vec![early(30, 40)], trimmed: Some(trimmed), ..Lacking::default() };
+        assert_eq!(lacking.begin(lane, Offset(40)), Offset(33));
+    }
 }

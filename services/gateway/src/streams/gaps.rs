@@ -1,4 +1,4 @@
-//! What this region never got of its streams, for callers and for metrics.
+//! What this region lacks of its streams, for callers and for metrics.
 //!
 //! Flows in: the region's own list. Flows out: the rows that a caller may see, each with what it means now. Must never call a loss what the
 //! region would not keep itself.
@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_region::{Gap, Standing};
+use meridian_region::{Cause, Gap, Standing};
 use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
@@ -70,11 +70,11 @@ impl Gateway {
         gaps.filter(|(_, standing)| *standing != Standing::Over).collect()
     }
 
-    /// Whether there are any of a stream that the region would still keep.
-    pub(crate) fn misses_events_of(&self, stream: StreamId) -> bool {
+    /// Those of a stream that the region would still keep.
+    pub(crate) fn missed_of(&self, stream: StreamId) -> Vec<Gap> {
         let is_missed =
             |(gap, standing): &(Gap, Standing)| gap.lane.stream == stream && *standing == Standing::Missed;
-        self.standing_gaps().iter().any(is_missed)
+        self.standing_gaps().into_iter().filter(is_missed).map(|(gap, _)| gap).collect()
     }
 
     /// Looks for ever who has what this region misses: a region may come back that was away.
@@ -91,8 +91,13 @@ impl Gateway {
             for (stream, gaps) in streams {
                 let shards = gaps.iter().filter_map(|gap| self.shard_of(gap.lane)).collect();
                 let held = self.held_elsewhere(stream, &shards, None).await;
-                for Gap { lane, first, next, .. } in gaps {
-                    let has_all = |holding: &&Holding| holding.start <= first && holding.end >= next;
+                let kept_since = self.kept_since(stream).unwrap_or_default();
+                for gap in gaps {
+                    let Gap { lane, first, next, .. } = gap;
+                    // Its beginning may have expired, there as here.
+                    let is_going = gap.cause != Cause::Unread && gap.oldest() < kept_since;
+                    let begin = if is_going { next } else { first };
+                    let has_all = |holding: &&Holding| holding.start <= begin && holding.end >= next;
                     let who = held.get(&lane).into_iter().flatten().filter(has_all);
                     holders.insert((lane, first), who.map(|holding| holding.region.clone()).collect());
                 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Cursor, Lane, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
+use meridian_types::{Cursor, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -24,6 +24,7 @@ use crate::admission::admit::recreated;
 use crate::gateway::Gateway;
 use crate::gateway::audience::Audience;
 use crate::gateway::subscriber_places::SubscriberPlace;
+use crate::region::elsewhere::Lacking;
 use crate::region::extents::Extent;
 use crate::region::lane_watch::{Grown, GrowthWatch};
 use crate::region::peers::{LaneUpdates, Upstream};
@@ -384,11 +385,10 @@ impl Subscription {
         }
         let shards = self.gateway.shards_of_stream(row);
         let extents = self.gateway.extents(self.stream, shards, None).await.unwrap_or_default();
-        let elsewhere = self.kept_elsewhere_from(None).await;
+        let lacking = self.lacking(None).await;
         let mut cursor = Cursor::start(self.stream);
         for Extent { lane, start, .. } in extents.into_iter().filter(|extent| extent.start > Offset::ZERO) {
-            let first = elsewhere.get(&lane).map_or(start, |first| start.min(*first));
-            cursor.set(lane.origin, lane.partition, first);
+            cursor.set(lane.origin, lane.partition, lacking.begin(lane, start));
         }
         self.plan.start_at(cursor);
     }
@@ -400,23 +400,22 @@ impl Subscription {
         let shards = self.gateway.shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
         let extents = self.gateway.extents(self.stream, shards, time).await?;
-        let elsewhere = if time.is_some() { self.kept_elsewhere_from(time).await } else { BTreeMap::new() };
+        let lacking = if time.is_some() { self.lacking(time).await } else { Lacking::default() };
         for Extent { lane, start, at, .. } in extents {
             // Else this region has events from before that time.
-            let earlier = elsewhere.get(&lane).filter(|_| at == start);
-            cursor.set(lane.origin, lane.partition, earlier.map_or(at, |first| at.min(*first)));
+            let first = if at == start { lacking.begin(lane, start) } else { at };
+            cursor.set(lane.origin, lane.partition, first);
         }
         self.plan.start_at(cursor);
         self.plan.begin_anywhere();
         Ok(())
     }
 
-    /// Where lanes may begin in other regions, as [`Gateway::kept_elsewhere_from`] says. Whoever wants the latest event of each key gets that of
-    /// what is here.
-    async fn kept_elsewhere_from(&self, time: Option<Timestamp>) -> BTreeMap<Lane, Offset> {
+    /// Whoever wants the latest event of each key gets that of what is here.
+    async fn lacking(&self, time: Option<Timestamp>) -> Lacking {
         match &self.keys {
-            Some(_) => BTreeMap::new(),
-            None => self.gateway.kept_elsewhere_from(self.stream, time).await,
+            Some(_) => Lacking::default(),
+            None => self.gateway.lacking_since(self.stream, time).await,
         }
     }
 

@@ -10,8 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Keeping as CatalogKeeping, StreamRow};
-use meridian_region::{FoundingError, read_by_all};
-use meridian_shard::{ByGroup, Dropped, DroppingConfig, HostConfig, Keeping, KeepingOf, ShardHost};
+use meridian_region::{FoundingError, MissedEvents, read_by_all};
+use meridian_shard::{
+    ByGroup, Dropped, DroppingConfig, EarlyDrop, HostConfig, Keeping, KeepingOf, ShardHost,
+};
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
 use meridian_storage::{
     Recovered, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig, WriterHandle,
@@ -121,11 +123,17 @@ impl Storage {
                 WhenFull::Refuse => meridian_shard::WhenFull::Refuse,
                 WhenFull::DropOldest => meridian_shard::WhenFull::DropOldest(read),
             };
+            let missed =
+                Arc::new(MissedEvents::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
             let told = move |dropped: Dropped| {
                 metrics.dropped_events.inc_by(dropped.events);
-                metrics.dropped_early_events.inc_by(dropped.early);
+                metrics.dropped_early_events.inc_by(dropped.early.iter().map(EarlyDrop::events).sum());
                 metrics.dropped_bytes.inc_by(dropped.bytes);
                 metrics.settled_files.inc_by(dropped.settled);
+                if !dropped.early.is_empty() {
+                    let missed = missed.clone();
+                    tokio::spawn(async move { missed.dropped_early(dropped.early).await });
+                }
             };
             async move { host.keep_dropping(config, keeping, when_full, told).await }
         });

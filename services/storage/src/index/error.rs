@@ -13,8 +13,8 @@ pub enum IndexError {
     Kv(#[from] KvError),
     /// A row is not one.
     #[error(
-        "the index is damaged (a row of {}, key {}: {error}): move its folder away and start again, it is \
-         derived from the volume", .family.name(), hex(.key)
+        "the index is damaged (a row of {}, key {}: {error}): run `meridian node rebuild-index` and start \
+         again, it is derived from the volume", .family.name(), hex(.key)
     )]
     Row {
         /// Where it is.

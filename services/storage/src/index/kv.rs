@@ -151,7 +151,7 @@ pub enum KvError {
     },
     /// What is on the disk is not what was written.
     #[error(
-        "the index is damaged ({detail}): move its folder away and start again, it is derived from the volume"
+        "the index is damaged ({detail}): run `meridian node rebuild-index` and start again, it is derived from the volume"
     )]
     Damaged {
         /// What was found.

@@ -25,7 +25,8 @@ use crate::transport::byte_budget::BytePermit;
 use crate::transport::response_stream::ResponseStream;
 
 /// Why offsets have no events.
-const NOT_KEPT: &str = "retention, trimming or a long absence: nobody in reach keeps these events any more";
+const NOT_KEPT: &str =
+    "retention, trimming, a full disk or a long absence: nobody in reach keeps these events any more";
 /// How often a reader of single events gets a cursor: it cannot make one itself.
 const PLACE_EVERY: Duration = Duration::from_secs(1);
 /// An idle subscription sends a mark this often: many proxies cut streams that are silent for a minute.

@@ -84,7 +84,7 @@ struct Args {
     /// start. With a number below 1 in such a part of the sizes.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["full", "quick", "case", "turns", "records"])]
     retention: Option<f64>,
-    /// What consumer groups cost, and how long one does without whom it has lost, instead of the rows: commits, rebalance, takeover, idle. With
+    /// What consumer groups cost, and how long one does without whom it has lost, instead of the rows: commits, rebalance, takeover, idle, busy. With
     /// a number below 1 in such a part of the sizes.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["retention", "full", "quick", "case", "turns", "records"])]
     groups: Option<f64>,

@@ -2,6 +2,7 @@
 //!
 //! Flows in: which part of the sizes is wanted. Flows out: a table. Must never leave a world behind, nor count what was not kept.
 
+mod busy;
 mod commits;
 mod idle;
 mod members;
@@ -18,7 +19,7 @@ use crate::measure::Bench;
 use crate::plan::{Bound, Place, Security, System};
 use crate::site;
 
-const NAMES: [&str; 4] = ["commits", "rebalance", "takeover", "idle"];
+const NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
 
 /// Measures the figures of these names, or all, in a new folder. The page.
 ///
@@ -33,6 +34,7 @@ pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String,
             "commits" => Box::pin(commits::measure(&bench, part)).await?,
             "rebalance" => Box::pin(rebalance::measure(&bench, part)).await?,
             "takeover" => Box::pin(takeover::measure(&bench)).await?,
+            "busy" => Box::pin(busy::measure(&bench)).await?,
             _ => Box::pin(idle::measure(&bench, part)).await?,
         };
         figures.add(measured);

@@ -6,6 +6,7 @@
 
 pub mod check;
 pub mod coverage;
+mod delivery;
 mod host;
 pub mod mutants;
 mod network;

@@ -48,6 +48,10 @@ pub fn law(mutant: Mutant) -> Law {
         | Mutant::MarkForgotten
         | Mutant::ReleasedTooEarly
         | Mutant::TruncationForgotten => Law::StoredLast,
+        Mutant::LeasedBeforeKept | Mutant::CommitNotFenced => Law::OneHolder,
+        Mutant::CommitsWhatWasRead => Law::CommittedWasHandled,
+        Mutant::QueueReadsOn => Law::NoEventLost,
+        Mutant::LettersNotNoted | Mutant::RowsTornApart => Law::SettledOnce,
         Mutant::RestartedLeads => Law::OneWriter,
         Mutant::HlcGoesBack => Law::HlcRises,
         Mutant::DoubtEndsEarly | Mutant::DoubtNotWritten => Law::InDoubt,

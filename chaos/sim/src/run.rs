@@ -10,6 +10,7 @@ use meridian_types::mutant::{self, Mutant};
 
 use crate::check::{Breach, Law};
 use crate::coverage::Coverage;
+use crate::delivery;
 use crate::world::World;
 
 /// A history has at least so many operations of clients, and so many faults.
@@ -74,7 +75,13 @@ pub fn history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> Outcome {
     catch_panics();
     PANIC.set(Some(String::new()));
     let mut world = World::new(seed, keep_trace);
-    let result = with(mutant, || panic::catch_unwind(AssertUnwindSafe(|| world.run())));
+    let both = || {
+        world.laws.breach = delivery::history(seed, &mut world.trace, &mut world.met);
+        if !world.is_over() {
+            world.run();
+        }
+    };
+    let result = with(mutant, || panic::catch_unwind(AssertUnwindSafe(both)));
     let said = PANIC.take().unwrap_or_default();
     if result.is_err() {
         let verdict = Err(said.replace('\n', " "));

@@ -57,6 +57,17 @@ fn the_checkers_bite() {
 
 /// What so many histories meet, or they test less than they say.
 const EXPECTED: &[&str] = &[
+    "delivery: a coordinator ends between two frames",
+    "delivery: the clock jumps",
+    "delivery: the stream gets a partition",
+    "group: a commit is refused",
+    "group: a member is fenced",
+    "group: a partition is handed over",
+    "group: changed without a member's word",
+    "queue: a dead letter is tried anew",
+    "queue: a lease is lost",
+    "queue: a worker dies",
+    "queue: dead letters are published again",
     "disk: file passed at a start",
     "dropping: a log goes on behind a checkpoint",
     "dropping: event",

@@ -5,6 +5,7 @@
 #![allow(missing_docs)] // Most of what is public here are fields and cases whose names say what they are.
 
 mod assignment;
+pub mod backlog;
 pub mod census;
 pub mod departed;
 pub mod group;

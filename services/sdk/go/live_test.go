@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -94,6 +95,33 @@ func TestLiveNodeDies(t *testing.T) {
 	}
 	for event, err := range again.Events(ctx) {
 		t.Fatalf("behind the end: %s %v", event.Value, err)
+	}
+}
+
+// The functions of the guides to groups and queues compile as they stand there.
+func TestGuidesCompile(t *testing.T) {
+	for guide, imports := range map[string]string{"groups": `"errors"`, "queues": ""} {
+		page, err := os.ReadFile("../../../docs/" + guide + ".md")
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, function, _ := strings.Cut(string(page), "```go\n")
+		function, _, isWhole := strings.Cut(function, "```")
+		if !isWhole {
+			t.Fatalf("%s.md has no Go in it", guide)
+		}
+		folder, err := os.MkdirTemp("internal", guide)
+		if err != nil {
+			t.Fatal(err)
+		}
+		source := filepath.Join(folder, "guide.go")
+		head := fmt.Sprintf("package guide\nimport (\n\"context\"\n\"fmt\"\n%s\nmeridian %q\n)\n", imports, reflect.TypeFor[meridian.Settings]().PkgPath())
+		if err := os.WriteFile(source, []byte(head+function), 0o600); err != nil {
+			t.Error(err)
+		} else if said, err := exec.Command("go", "build", source).CombinedOutput(); err != nil {
+			t.Errorf("%s.md: %v: %s", guide, err, said)
+		}
+		os.RemoveAll(folder)
 	}
 }
 

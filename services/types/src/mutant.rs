@@ -71,11 +71,23 @@ pub enum Mutant {
     SliceSkipped,
     /// A reader is not told of events that are not kept any more.
     GapNotTold,
+    /// A worker is given events before the log has kept that they are its.
+    LeasedBeforeKept,
+    /// A commit counts of a member that has lost the partition.
+    CommitNotFenced,
+    /// A member commits how far it has read, not how far it has handled.
+    CommitsWhatWasRead,
+    /// A queue that comes back from its rows reads on where the coordinator before it had got to.
+    QueueReadsOn,
+    /// Dead letters are published before the log has kept as which batch.
+    LettersNotNoted,
+    /// Rows that wait for the log are kept in any order, one a frame.
+    RowsTornApart,
 }
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 38] = [
         Self::AckBeforeFlush,
         Self::PromiseNotSynced,
         Self::OldEpochCounts,
@@ -108,6 +120,12 @@ impl Mutant {
         Self::RowsForgotten,
         Self::SliceSkipped,
         Self::GapNotTold,
+        Self::LeasedBeforeKept,
+        Self::CommitNotFenced,
+        Self::CommitsWhatWasRead,
+        Self::QueueReadsOn,
+        Self::LettersNotNoted,
+        Self::RowsTornApart,
     ];
 }
 

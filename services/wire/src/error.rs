@@ -121,9 +121,9 @@ reasons! {
     /// The stream was changed by another meanwhile.
     VersionConflict = "VERSION_CONFLICT" => Aborted:
         "Read the stream's row again, and decide anew.",
-    /// A durability that is not offered.
+    /// More regions are asked for than have nodes, or a durability that is not offered.
     DurabilityUnavailable = "DURABILITY_UNAVAILABLE" => Unimplemented:
-        "Publish with `LEVEL_REGION`.",
+        "Ask for fewer regions, or publish with `LEVEL_REGION`.",
     /// An older epoch of a producer.
     ProducerFenced = "PRODUCER_FENCED" => FailedPrecondition:
         "Stop: another producer has taken over under this id. Call `InitProducer` to begin anew.",

@@ -7,7 +7,9 @@ pub(crate) mod cursors;
 pub(crate) mod doubt;
 pub(crate) mod durable_ack;
 pub(crate) mod durable_marks;
+pub(crate) mod handled;
 pub(crate) mod hlc_rises;
+pub(crate) mod holders;
 pub(crate) mod incarnations;
 pub(crate) mod kept;
 pub(crate) mod kept_rows;
@@ -18,6 +20,7 @@ pub(crate) mod one_writer;
 pub(crate) mod promises;
 pub(crate) mod reads;
 pub(crate) mod same_bytes;
+pub(crate) mod settled;
 pub(crate) mod stored;
 pub(crate) mod truth;
 
@@ -40,6 +43,14 @@ pub enum Law {
     NoCursorAhead,
     /// Law 7.
     HlcRises,
+    /// Law 9: an event, a key or a partition is with one worker or member at a time.
+    OneHolder,
+    /// Law 9: a group or queue passes over no event.
+    NoEventLost,
+    /// Law 9: a group's cursor is behind nothing that was not handled, and before nothing that was acknowledged.
+    CommittedWasHandled,
+    /// Law 9: what is done comes no more, and what dies is in the dead letters once.
+    SettledOnce,
     /// A read misses nothing that was acknowledged before it.
     LinearizableReads,
     /// What is recovered is what was stored last.
@@ -74,6 +85,10 @@ impl fmt::Display for Law {
             Self::NoHoleNoTwin => "no hole, no twin",
             Self::NoCursorAhead => "no cursor ahead",
             Self::HlcRises => "time goes forward",
+            Self::OneHolder => "one holder at a time",
+            Self::NoEventLost => "no event lost to a group",
+            Self::CommittedWasHandled => "what is committed was handled",
+            Self::SettledOnce => "settled once",
             Self::LinearizableReads => "linearizable reads",
             Self::StoredLast => "what was stored last",
             Self::MarksInOrder => "marks in order",

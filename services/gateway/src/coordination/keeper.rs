@@ -1,12 +1,13 @@
 //! Has a shard's log keep rows. What many groups change while a frame is on its way goes into the next one together.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_coordination::backlog::Backlog;
 use meridian_shard::ShardHandle;
-use meridian_storage::{KEPT_ROWS_MAX, KeptRow};
+use meridian_storage::KeptRow;
 use meridian_types::{LeaderEpoch, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -39,14 +40,10 @@ enum Kept {
     Failed,
 }
 
-/// Rows that are not on their way yet. There is one of each key: while the log is late they take no more memory than what they are about.
-#[derive(Default)]
+/// Rows that are not on their way yet.
 struct Waiting {
     last: Ticket,
-    /// By key, with the number of the row: in their order they are kept.
-    rows: BTreeMap<Bytes, (u64, Bytes)>,
-    count: u64,
-    bytes: usize,
+    backlog: Backlog,
     /// The keys of rows that have come since somebody began to write rows again; none: nobody does.
     changed: Option<BTreeSet<Bytes>>,
     /// Of those that are on their way.
@@ -55,18 +52,16 @@ struct Waiting {
 }
 
 impl Waiting {
+    fn new(share: Option<Share>) -> Self {
+        Self { last: Ticket(0), backlog: Backlog::new(FRAME_BYTES), changed: None, writing: 0, share }
+    }
+
     fn add(&mut self, rows: Vec<KeptRow>) -> Ticket {
         self.last.0 += 1;
-        for row in rows {
-            if let Some(changed) = &mut self.changed {
-                changed.insert(row.key.clone());
-            }
-            self.count += 1;
-            self.bytes += row.encoded_len();
-            if let Some((_, value)) = self.rows.insert(row.key.clone(), (self.count, row.value)) {
-                self.bytes -= KeptRow { key: row.key, value }.encoded_len();
-            }
+        if let Some(changed) = &mut self.changed {
+            changed.extend(rows.iter().map(|row| row.key.clone()));
         }
+        self.backlog.add(rows);
         self.tell();
         self.last
     }
@@ -79,12 +74,11 @@ impl Waiting {
     }
 
     /// Until [`Waiting::written`] they are in memory twice.
-    fn take(&mut self) -> (Ticket, Vec<KeptRow>) {
-        self.writing = 2 * std::mem::take(&mut self.bytes);
-        let mut rows: Vec<_> = std::mem::take(&mut self.rows).into_iter().collect();
-        rows.sort_unstable_by_key(|(_, (number, _))| *number);
+    fn take(&mut self) -> (Ticket, Vec<Vec<KeptRow>>) {
+        self.writing = 2 * self.backlog.bytes();
+        let frames = self.backlog.take();
         self.tell();
-        (self.last, rows.into_iter().map(|(key, (_, value))| KeptRow { key, value }).collect())
+        (self.last, frames)
     }
 
     fn written(&mut self) {
@@ -94,7 +88,7 @@ impl Waiting {
 
     fn tell(&mut self) {
         if let Some(share) = &mut self.share {
-            share.set(self.bytes + self.writing);
+            share.set(self.backlog.bytes() + self.writing);
         }
     }
 }
@@ -111,15 +105,14 @@ pub(crate) struct Keeper {
 impl Keeper {
     /// For a shard that this node leads, in this leadership.
     pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory: Arc<Memory>) -> Self {
-        let share = Some(Share::new(&memory));
-        let waiting = Arc::new(Mutex::new(Waiting { share, ..Waiting::default() }));
+        let waiting = Arc::new(Mutex::new(Waiting::new(Some(Share::new(&memory)))));
         let (wake, woken) = mpsc::channel(1);
         let (done, kept) = watch::channel(Kept::Through(Ticket(0)));
         tokio::spawn(write((leader, epoch), waiting.clone(), woken, done));
         Self { waiting, wake, kept, memory }
     }
 
-    /// Queues rows. Later ones of the same key count, and no row is kept before those that were queued earlier.
+    /// Queues the rows of a change. They are kept together if a frame holds them, and never before those that were queued earlier.
     pub fn keep(&self, rows: Vec<KeptRow>) -> Ticket {
         let ticket = self.waiting.lock().add(rows);
         self.wake();
@@ -161,7 +154,7 @@ impl Keeper {
     /// Whether so much waits that nothing more is to be begun.
     pub fn is_behind(&self) -> bool {
         let most = if self.memory.is_over() { FRAME_BYTES } else { WAITING_BYTES };
-        self.waiting.lock().bytes > most
+        self.waiting.lock().backlog.bytes() > most
     }
 
     /// Whether something was not kept: what is in memory may be ahead of the log.
@@ -204,8 +197,8 @@ async fn write(
     done: watch::Sender<Kept>,
 ) {
     while woken.recv().await.is_some() {
-        let (last, rows) = waiting.lock().take();
-        for payload in payloads(rows) {
+        let (last, frames) = waiting.lock().take();
+        for payload in frames.into_iter().map(|rows| KeptRow::payload(&rows)) {
             // This node may have lost the shard and lead it again: what it knew before is not to be written over what was done since.
             let is_over = leader.progress().leads != Some(epoch);
             if is_over || leader.keep(TenantId(0), payload).await.is_err() {
@@ -218,23 +211,6 @@ async fn write(
     }
 }
 
-/// Frames in the order of the rows: between two of them the node may end.
-fn payloads(rows: Vec<KeptRow>) -> Vec<Bytes> {
-    let (mut payloads, mut frame, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for row in rows {
-        if !frame.is_empty() && (bytes + row.encoded_len() > FRAME_BYTES || frame.len() == KEPT_ROWS_MAX) {
-            payloads.push(KeptRow::payload(&std::mem::take(&mut frame)));
-            bytes = 0;
-        }
-        bytes += row.encoded_len();
-        frame.push(row);
-    }
-    if !frame.is_empty() {
-        payloads.push(KeptRow::payload(&frame));
-    }
-    payloads
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,42 +219,24 @@ mod tests {
         KeptRow { key: Bytes::copy_from_slice(&no.to_be_bytes()), value: vec![1; len].into() }
     }
 
-    fn frames(rows: Vec<KeptRow>) -> Vec<Vec<KeptRow>> {
-        payloads(rows).iter().map(|payload| KeptRow::read(payload).unwrap()).collect()
-    }
-
     #[test]
-    fn what_waits_for_the_log_is_there_once_and_in_its_order() {
-        let mut waiting = Waiting::default();
+    fn each_change_has_the_next_ticket_also_one_without_rows() {
+        let mut waiting = Waiting::new(None);
         assert_eq!(waiting.add(vec![row(9, 3), row(5, 1)]), Ticket(1));
-        assert_eq!(waiting.add(vec![row(7, 1), row(9, 2)]), Ticket(2));
-        assert_eq!(
-            waiting.bytes,
-            [row(5, 1), row(7, 1), row(9, 2)].iter().map(KeptRow::encoded_len).sum::<usize>()
-        );
-        assert_eq!(waiting.take(), (Ticket(2), vec![row(5, 1), row(7, 1), row(9, 2)]));
-        assert_eq!((waiting.take(), waiting.bytes), ((Ticket(2), Vec::new()), 0));
+        assert_eq!(waiting.add(vec![row(9, 2)]), Ticket(2));
+        assert_eq!(waiting.take(), (Ticket(2), vec![vec![row(5, 1), row(9, 2)]]));
         assert_eq!(waiting.add(Vec::new()), Ticket(3));
+        assert_eq!(waiting.take(), (Ticket(3), Vec::new()));
     }
 
     #[test]
     fn a_row_that_changes_while_it_is_written_again_stays_changed() {
-        let mut waiting = Waiting { changed: Some(BTreeSet::new()), ..Waiting::default() };
+        let mut waiting = Waiting { changed: Some(BTreeSet::new()), ..Waiting::new(None) };
         waiting.add(vec![row(1, 5)]);
-        assert_eq!(waiting.take().1, vec![row(1, 5)], "on its way, and no more among those that wait");
+        assert_eq!(waiting.take().1, [[row(1, 5)]], "on its way, and no more among those that wait");
         waiting.add_again(vec![row(1, 2), row(2, 2)]);
-        assert_eq!(waiting.take().1, vec![row(2, 2)]);
+        assert_eq!(waiting.take().1, [[row(2, 2)]]);
         waiting.add_again(vec![row(1, 5)]);
-        assert_eq!(waiting.take().1, vec![row(1, 5)], "what changed before that counts no more");
-    }
-
-    #[test]
-    fn many_rows_are_several_frames_in_their_order() {
-        let counts = |rows| frames(rows).iter().map(Vec::len).collect::<Vec<_>>();
-        assert_eq!(counts(Vec::new()), [0; 0]);
-        let many = (0..70_000).map(|no| row(no, 1)).collect();
-        assert_eq!(counts(many), [KEPT_ROWS_MAX, 70_000 - KEPT_ROWS_MAX]);
-        let (large, last) = (row(9, 3 << 20), row(1, 2 << 20));
-        assert_eq!(frames(vec![large.clone(), last.clone()]), [vec![large], vec![last]]);
+        assert_eq!(waiting.take().1, [[row(1, 5)]], "what changed before that counts no more");
     }
 }

@@ -1,5 +1,8 @@
 //! Consumer groups as members and operators meet them: late words, wrong ones, and streams that change under a group.
 
+use std::time::{Duration, SystemTime};
+
+use meridian_sdk::{Event, GroupOptions, StartFrom, WorkerOptions};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::Reason::*;
 use meridian_wire::v1::group_service_client::GroupServiceClient;
@@ -8,6 +11,7 @@ use meridian_wire::{ApiError, v1};
 use tonic::Response;
 use tonic::transport::Channel;
 
+use crate::access;
 use crate::growth::grow;
 use crate::support::*;
 
@@ -312,4 +316,76 @@ async fn groups_of_one_name_in_two_regions_are_two_unless_they_are_global() {
     .await;
     let late = hear(&eu, v1::HeartbeatRequest { generation: 1, ..of_mails("leaves") }).await;
     assert_reason(late, InvalidArgument, "it left while the other region had the group");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_goes_on_from_a_time_or_a_cursor_and_tells_what_is_left() {
+    let node = TestNode::start().await;
+    let stream = node.create("a", 1).await.id;
+    node.fill("a", 0, &["one", "two"]).await;
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    let between = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    node.fill("a", 0, &["three"]).await;
+    let create =
+        v1::CreateGroupRequest { stream: Some(named("a")), group: GROUP.into(), ..Default::default() };
+    groups(&node).create_group(create).await.unwrap();
+    let lag = async || {
+        let request = v1::GetGroupRequest { stream: Some(named("a")), group: GROUP.into() };
+        groups(&node).get_group(request).await.unwrap().into_inner().group.unwrap().lag.unwrap()
+    };
+    let all = lag().await;
+    assert!(all.events == 3 && all.bytes > 0 && all.oldest_ms >= 20, "{all:?}");
+    reset(&node, GROUP, From::TimeMs(between)).await.unwrap();
+    let last = lag().await;
+    assert!(last.events == 1 && (1..all.bytes).contains(&last.bytes), "{last:?}");
+    reset(&node, GROUP, From::Cursor(one_handled(stream, 1).to_bytes().into())).await.unwrap();
+    assert_eq!(lag().await.events, 2);
+    reset(&node, GROUP, From::Latest(v1::Latest {})).await.unwrap();
+    let none = lag().await;
+    assert_eq!((none.events, none.bytes, none.oldest_ms), (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_takes_the_place_of_the_one_before_it_under_its_instance_id() {
+    let node = TestNode::start().await;
+    let stream = node.create("a", 2).await.id;
+    let of_pod = |beat| v1::HeartbeatRequest { instance: "pod-0".into(), ..beat };
+    let old = hear(&node, of_pod(joins("old"))).await.unwrap();
+    let new = hear(&node, of_pod(joins("new"))).await.unwrap();
+    assert_eq!(new.partitions.len(), 2, "at once");
+    assert_eq!(commit(&node, "old", &held(&old), &one_handled(stream, 1)).await.unwrap(), [0, 1]);
+    assert_reason(hear(&node, of_pod(goes_on("old", &old))).await, GroupMemberFenced, "it was replaced");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_role_on_one_group_lets_a_service_consume_as_that_and_as_no_other() {
+    let node = access::start().await;
+    let owner = access::owner(&node);
+    owner.create_stream("a", access::one(1)).await.unwrap();
+    let publisher =
+        access::client(&node, &access::owners_key(&node)).publisher("a", Default::default()).await;
+    publisher.unwrap().send(Event::new("x")).await.unwrap().await.unwrap();
+    let roles = [("consumer", "default/a@billing"), ("consumer", "default/a@mails")];
+    let client = access::client(&node, &access::service(&owner, "billing", &roles).await);
+
+    let mut member = client.group_consumer("a", GROUP, GroupOptions::default()).await.unwrap();
+    assert_eq!(member.next().await.unwrap().unwrap().offset, Offset(0));
+    member.commit().await.unwrap();
+    member.close().await.unwrap();
+    let worker = client.queue_worker("a", "mails", WorkerOptions::default());
+    let stopper = worker.stopper();
+    let work = move |_| {
+        stopper.stop();
+        async { Ok(()) }
+    };
+    worker.run(work).await.unwrap();
+    for group in [GROUP, "mails"] {
+        assert_eq!(owner.get_group("a", group).await.unwrap().lag.unwrap().events, 0, "{group}");
+    }
+
+    let refused = client.group_consumer("a", "other", GroupOptions::default()).await.map(drop).unwrap_err();
+    assert!(refused.to_string().contains("a@other"), "{refused}");
+    let settings = v1::QueueSettings { dead_letters: "secrets".into(), ..v1::QueueSettings::default() };
+    let refused = client.admin().put_queue("a", "mails", settings, StartFrom::Start).await.unwrap_err();
+    assert!(refused.to_string().contains("dead letters are published to the stream"), "{refused}");
 }

@@ -59,3 +59,12 @@ pub use publisher::{Ack, Delivery, Event, Failover, PublishError, Publisher, Sto
 pub use queue::{Job, JobError, QueueWorker, WorkerOptions};
 pub use tls::{CertificateError, TlsOptions};
 pub use trace::Trace;
+
+/// The manual's programs are compiled as they stand there.
+#[cfg(doctest)]
+mod manual {
+    #[doc = include_str!("../../../../docs/groups.md")]
+    struct Groups;
+    #[doc = include_str!("../../../../docs/queues.md")]
+    struct Queues;
+}

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use meridian_sdk::fake::FakeBus;
 use meridian_sdk::types::{Offset, Timestamp};
 use meridian_sdk::v1::get_queued_event_response::State;
@@ -137,4 +138,25 @@ async fn a_queue_begins_where_it_is_told_and_is_no_group() {
     let names: Vec<String> =
         admin.list_groups(Some("jobs")).await.unwrap().into_iter().map(|row| row.group).collect();
     assert_eq!(names, ["members", "new"]);
+}
+
+#[tokio::test]
+async fn a_bus_of_one_region_promises_no_second_one() {
+    let client = FakeBus::new().with_stream("orders", 1).client();
+    let publisher =
+        client.publisher("orders", PublisherOptions::default()).await.unwrap().in_regions(2, MINUTE);
+    let refused = publisher.send(Event::new("a")).await.unwrap().await.unwrap_err();
+    assert!(refused.to_string().contains("2 regions are asked for"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_member_is_a_stream_of_events_that_ends_when_it_is_stopped() {
+    let client = FakeBus::new().with_stream("orders", 1).client();
+    publish(&client, "orders", &["a", "b"]).await;
+    let mut consumer = client.group_consumer("orders", "billing", GroupOptions::default()).await.unwrap();
+    let stopper = consumer.stopper();
+    let mut events = consumer.events().map(|event| event.unwrap().offset.0);
+    assert_eq!([events.next().await, events.next().await], [Some(0), Some(1)]);
+    stopper.stop();
+    assert_eq!(events.next().await, None);
 }

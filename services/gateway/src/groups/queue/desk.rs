@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{Buf as _, BufMut as _};
 use meridian_coordination::group::Now;
 use meridian_coordination::queue::jobs::Place;
 use meridian_coordination::queue::{LeaseLost, Outcome};
 use meridian_coordination::queue_settings::{check_lease, check_wait};
 use meridian_coordination::stored::GroupId;
-use meridian_types::{Lane, Offset, Timestamp};
+use meridian_types::{Lane, Offset, Origin, StreamId, Timestamp, murmur2};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as Said;
@@ -18,8 +19,8 @@ use crate::coordination::coordinator::{Cell, Coordinator, Work};
 use crate::coordination::keeper::Ticket;
 use crate::gateway::Gateway;
 
-/// partition u32 ‖ origin u32 ‖ offset u64 ‖ number of the lease u64, all big-endian.
-const LEASE_BYTES: usize = 24;
+/// hash of the queue's name u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ number of the lease u64, all big-endian.
+const LEASE_BYTES: usize = 36;
 
 /// See the module.
 #[derive(Clone)]
@@ -54,12 +55,11 @@ impl Desk {
 
     /// What workers say of their events: all of it in one frame.
     pub async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
-        let said = request.settlements.iter().map(read_settlement).collect::<Result<Vec<_>, _>>()?;
+        let state = self.gateway.catalog().state();
+        let read = |said| read_settlement(&self.id, said, |stream| state.is_deleted(stream));
+        let said = request.settlements.iter().map(read).collect::<Result<Vec<_>, _>>()?;
         let (settled, ticket) = self.change(|work, now| {
-            let settle = |(place, number, outcome): (Place, u64, Outcome)| {
-                let lane = Lane { stream: self.id.stream, ..place.lane };
-                work.queue.settle(Place { lane, ..place }, number, outcome, now)
-            };
+            let settle = |(place, number, outcome)| work.queue.settle(place, number, outcome, now);
             said.into_iter().map(settle).collect::<Vec<_>>()
         })?;
         self.begin(false)?;
@@ -135,38 +135,42 @@ fn lease_lost() -> ApiError {
 }
 
 /// What a worker shows to settle an event.
-pub(super) fn lease_of(place: Place, number: u64) -> Vec<u8> {
+pub(super) fn lease_of(queue: &GroupId, place: Place, number: u64) -> Vec<u8> {
     let Place { lane, offset } = place;
     let mut lease = Vec::with_capacity(LEASE_BYTES);
-    lease.extend_from_slice(&lane.partition.0.to_be_bytes());
-    lease.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
-    lease.extend_from_slice(&offset.0.to_be_bytes());
-    lease.extend_from_slice(&number.to_be_bytes());
+    lease.put_u32(murmur2(queue.name.as_bytes()));
+    lease.put_u64(lane.stream.0);
+    lease.put_u32(lane.partition.0);
+    lease.put_u32(lane.origin.to_u32());
+    lease.put_u64(offset.0);
+    lease.put_u64(number);
     lease
 }
 
-/// The inverse; of which stream the lease is, the request says.
-fn read_lease(lease: &[u8]) -> Option<(Place, u64)> {
-    let lease: [u8; LEASE_BYTES] = lease.try_into().ok()?;
-    let (partition, rest) = lease.split_first_chunk::<4>()?;
-    let (origin, rest) = rest.split_first_chunk::<4>()?;
-    let (offset, rest) = rest.split_first_chunk::<8>()?;
-    let lane = Lane {
-        partition: u32::from_be_bytes(*partition).into(),
-        origin: meridian_types::Origin::from_u32(u32::from_be_bytes(*origin)),
-        ..Lane::default()
-    };
-    let number = u64::from_be_bytes(*rest.first_chunk::<8>()?);
-    Some((Place { lane, offset: Offset(u64::from_be_bytes(*offset)) }, number))
+/// The inverse, with the hash of its queue's name.
+fn read_lease(mut lease: &[u8]) -> Option<(u32, Place, u64)> {
+    (lease.len() == LEASE_BYTES).then(|| {
+        let (queue, stream, partition) = (lease.get_u32(), StreamId(lease.get_u64()), lease.get_u32().into());
+        let lane = Lane { stream, partition, origin: Origin::from_u32(lease.get_u32()) };
+        (queue, Place { lane, offset: Offset(lease.get_u64()) }, lease.get_u64())
+    })
 }
 
-/// What is said of an event.
+/// What is said of an event. A lease of a stream that was deleted is no mistake: it is lost.
 ///
 /// # Errors
 /// INVALID_ARGUMENT.
-fn read_settlement(said: &v1::Settlement) -> Result<(Place, u64, Outcome), ApiError> {
-    let (place, number) =
+fn read_settlement(
+    queue: &GroupId,
+    said: &v1::Settlement,
+    is_deleted: impl Fn(StreamId) -> bool,
+) -> Result<(Place, u64, Outcome), ApiError> {
+    let (name, place, number) =
         read_lease(&said.lease).ok_or_else(|| invalid("`lease` is not one that Receive gave"))?;
+    let stream = place.lane.stream;
+    if name != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
+        return Err(invalid("`lease` is of another queue or stream: settle it where Receive gave it"));
+    }
     let outcome = match said.outcome.as_ref() {
         Some(Said::Done(true)) => Outcome::Done,
         None | Some(Said::Done(false)) => {
@@ -188,25 +192,40 @@ fn read_settlement(said: &v1::Settlement) -> Result<(Place, u64, Outcome), ApiEr
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Origin, Partition, RegionId};
+    use meridian_types::{Partition, RegionId, TenantId};
 
     use super::*;
 
+    fn queue(name: &str, stream: u64) -> GroupId {
+        GroupId { tenant: TenantId::DEFAULT, name: name.to_owned(), stream: StreamId(stream) }
+    }
+
     #[test]
-    fn a_lease_names_its_event_and_itself() {
-        let lane = Lane { partition: Partition(3), origin: Origin::first(RegionId(2)), ..Lane::default() };
+    fn a_lease_names_its_event_and_counts_in_its_own_queue_alone() {
+        let lane = Lane { stream: StreamId(5), partition: Partition(3), origin: Origin::first(RegionId(2)) };
         let place = Place { lane, offset: Offset(77) };
-        let lease = lease_of(place, 9);
-        assert_eq!(read_lease(&lease), Some((place, 9)));
-        assert_eq!(read_lease(&lease[1..]), None);
-        assert_eq!(read_lease(b""), None);
+        let lease = lease_of(&queue("mails", 5), place, 9);
+        let read = |queue: GroupId, lease: &[u8], is_deleted| {
+            let said = v1::Settlement { lease: lease.to_vec().into(), outcome: Some(Said::Done(true)) };
+            read_settlement(&queue, &said, |_| is_deleted).map_err(|error| error.message)
+        };
+        assert_eq!(read(queue("mails", 5), &lease, false), Ok((place, 9, Outcome::Done)));
+        assert_eq!(read(queue("mails", 6), &lease, true), Ok((place, 9, Outcome::Done)), "it is lost there");
+        for other in [queue("bills", 5), queue("mails", 6)] {
+            assert!(read(other, &lease, false).unwrap_err().contains("another queue or stream"));
+        }
+        assert!(
+            read(queue("mails", 5), &lease[1..], false).unwrap_err().contains("not one that Receive gave")
+        );
     }
 
     #[test]
     fn a_settlement_that_says_nothing_is_refused() {
         let read = |outcome| {
-            let lease = lease_of(Place { lane: Lane::default(), offset: Offset(0) }, 1).into();
-            read_settlement(&v1::Settlement { lease, outcome }).map(|(_, _, outcome)| outcome)
+            let queue = queue("mails", 0);
+            let lease = lease_of(&queue, Place { lane: Lane::default(), offset: Offset(0) }, 1).into();
+            read_settlement(&queue, &v1::Settlement { lease, outcome }, |_| false)
+                .map(|(_, _, outcome)| outcome)
         };
         assert_eq!(read(Some(Said::Done(true))), Ok(Outcome::Done));
         assert_eq!(read(Some(Said::ExtendMs(5_000))), Ok(Outcome::Extend(Duration::from_secs(5))));

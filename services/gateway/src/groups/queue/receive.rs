@@ -138,7 +138,7 @@ impl Desk {
             bytes += content.bytes();
             claim.leases.remove(&place);
             events.push(v1::LeasedEvent {
-                lease: lease_of(place, number).into(),
+                lease: lease_of(&self.id, place, number).into(),
                 lane: Some(place.lane.into()),
                 hlc: content.hlc.0,
                 event: Some(content.event),

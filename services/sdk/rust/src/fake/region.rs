@@ -190,6 +190,12 @@ impl State {
         let hlc = self.hlc.tick(Timestamp(now));
         let of = request.stream.as_ref();
         self.stream_meant(of, request.stream_id)?;
+        if let Some(asked) =
+            request.durability.map(|durability| durability.regions).filter(|asked| *asked > 1)
+        {
+            let message = format!("{asked} regions are asked for, and the fake bus is one");
+            return Err(ApiError::new(Reason::DurabilityUnavailable, message));
+        }
         let stream = self.streams.get_mut(&name(of)).ok_or_else(|| no_stream(of))?;
         let published = stream.publish(request, hlc)?;
         (self.hlc, self.changes) = (hlc, self.changes + 1);

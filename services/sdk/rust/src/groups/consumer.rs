@@ -129,6 +129,14 @@ impl GroupConsumer {
         }
     }
 
+    /// What [`GroupConsumer::next`] gives, as a stream. An event counts as handled once the next one is asked for, so do not put anything behind it
+    /// that reads ahead, as `buffered` does.
+    pub fn events(&mut self) -> impl futures::Stream<Item = Result<GroupEvent, GroupError>> + Send + Unpin {
+        Box::pin(futures::stream::unfold(self, |consumer| async move {
+            consumer.next().await.transpose().map(|item| (item, consumer))
+        }))
+    }
+
     /// The next event, gap, or word that partitions go to others; none once a [`Stopper`] has asked for the end. Who commits by hand, and
     /// not each event, reads with this: it says when the last moment is.
     ///

@@ -100,7 +100,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "meridian-kafka",
-        may_import: &["meridian-types", "meridian-batch", "meridian-wire"],
+        may_import: &["meridian-types", "meridian-access", "meridian-batch", "meridian-wire"],
         never: &["rocksdb", "openraft", "axum", "tonic"],
     },
     Rule {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use blake3::Hash;
 use meridian_types::Timestamp;
 
-use crate::PrincipalName;
+use crate::{PrincipalName, Salt, Verifiers};
 
 /// Names a key, in lists and logs too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,6 +67,11 @@ impl ApiKey {
         KeyHash(*blake3::hash(&self.secret).as_bytes())
     }
 
+    /// What is kept of it for SCRAM, as this principal's. Takes some milliseconds.
+    pub fn verifiers(&self, principal: &PrincipalName) -> Verifiers {
+        Verifiers::new(&self.reveal(), Salt::of(principal))
+    }
+
     /// The key itself: for its holder alone.
     pub fn reveal(&self) -> String {
         format!("mk_{}_{}", self.id, Hash::from_bytes(self.secret).to_hex())
@@ -123,6 +128,8 @@ pub struct StoredKey {
     pub principal: PrincipalName,
     /// What its secret must hash to.
     pub hash: KeyHash,
+    /// By what it is known as a password for SCRAM; none: it was made before all nodes knew that.
+    pub scram: Option<Box<Verifiers>>,
     /// When it was made.
     pub created_at: Timestamp,
     /// From then on it is refused; none: it does not expire.
@@ -171,6 +178,7 @@ mod tests {
             id: key.id(),
             principal: "service:billing".parse().unwrap(),
             hash: key.hash(),
+            scram: None,
             created_at: Timestamp(1),
             expires_at: Some(Timestamp(100)),
             last_used: None,

@@ -11,6 +11,7 @@ mod name;
 mod name_tree;
 mod permission;
 mod resource;
+mod scram;
 mod session;
 
 pub use audit::{AUDIT_STREAM, AuditEvent, AuditStage};
@@ -20,4 +21,5 @@ pub use key::{ApiKey, KeyError, KeyHash, KeyId, KeyRefused, StoredKey, without_s
 pub use name::{Kind, PrincipalError, PrincipalName};
 pub use permission::{Permission, Role, Unknown};
 pub use resource::{Resource, ResourceError};
+pub use scram::{Proof, SCRAM_ITERATIONS, Salt, ScramHash, Signature, Verifier, Verifiers};
 pub use session::{Session, SessionToken, Sessions, TokenError};

@@ -112,6 +112,7 @@ mod tests {
             created_at: Timestamp(1),
             expires_at: expires_at.map(Timestamp),
             last_used: None,
+            scram: None,
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_access::{Proof, Signature};
 use meridian_types::{
     Lane, NodeId, Offset, Origin, Partition, RegionName, StreamId, StreamName, TenantName, Timestamp,
 };
@@ -39,6 +40,12 @@ pub trait Bus: Clone + Send + Sync + 'static {
     /// # Errors
     /// UNAUTHENTICATED: what is wrong with what it has shown, or that it has to show something.
     fn sign_in(&self, peer: &Peer, shown: Shown) -> Result<Self::Caller, ApiError>;
+
+    /// The same by a proof of SCRAM that it has an API key. Gives what the client is answered, too.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    fn sign_in_by(&self, peer: &Peer, proof: &Proof) -> Result<(Self::Caller, Signature), ApiError>;
 }
 
 /// The bus on behalf of a client. Whatever it is asked, it looks whether the client may.

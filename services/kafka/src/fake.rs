@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use meridian_access::{Proof, Salt, Signature, Verifiers};
 use meridian_batch::{BatchBuilder, BatchView, Codec, Event, Limits, accept, decode, stamped};
 use meridian_types::{
     Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId, StreamName,
@@ -158,6 +159,14 @@ impl Bus for FakeBus {
             }
             _ => Ok(self.caller()),
         }
+    }
+
+    fn sign_in_by(&self, _: &Peer, proof: &Proof) -> Result<(FakeCaller, Signature), ApiError> {
+        let check = |key| Verifiers::new(key, Salt::of(&proof.principal)).check(proof);
+        let signature = self.0.key.as_deref().and_then(check);
+        let signature =
+            signature.ok_or_else(|| ApiError::new(Reason::Unauthenticated, "that is not the key"))?;
+        Ok((self.caller(), signature))
     }
 }
 

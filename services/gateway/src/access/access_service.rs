@@ -78,10 +78,9 @@ impl Gateway {
     pub async fn make_owner(&self, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
         self.raise_feature_level(ACCESS).await?;
         let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
-        let (id, hash, created_at) = (key.id(), key.hash(), self.clock().now());
         let (on, details) =
-            (Some(principal.to_string()), serde_json::json!({ "new_api_key": id.to_string() }));
-        let key = StoredKey { id, principal, hash, created_at, expires_at: None, last_used: None };
+            (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
+        let key = self.to_be_stored(key, principal, None).await?;
         let made = async {
             for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
                 self.propose_change(Change::ChangeAccess(change)).await?;
@@ -249,14 +248,7 @@ impl AccessApi {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let key = ApiKey::new(id, rand::random());
-        let stored = StoredKey {
-            id: key.id(),
-            principal: read(&request.principal)?,
-            hash: key.hash(),
-            created_at: now,
-            expires_at,
-            last_used: None,
-        };
+        let stored = self.0.to_be_stored(&key, read(&request.principal)?, expires_at).await?;
         let message = key_message(&stored);
         self.change_access(AccessChange::CreateApiKey(stored), |access| access.key(key.id()).is_some())
             .await?;

@@ -4,4 +4,5 @@
 //! key's secret but to who made it.
 
 pub(crate) mod access_service;
+mod new_key;
 pub(crate) mod pages;

@@ -34,12 +34,23 @@ pub(crate) enum CallerRefused {
         "the certificate is {0}'s, and there is no such service account; create it with `meridian service-account create {0}`"
     )]
     NoAccount(PrincipalName),
+    /// The same whether there is such a principal or not, and whatever keys it has.
+    #[error(
+        "the password is no API key of {0} that is for SCRAM. The user is to be whose the key is, as billing or user:ada@example.com. A key \
+         that was made before the cluster took clients of Kafka, or before all its nodes knew SCRAM, is not for it: make a new one with \
+         `meridian api-key create {0}`, or set sasl.mechanism to PLAIN"
+    )]
+    NotProven(String),
+    #[error(
+        "this node does not ask who calls, and SCRAM needs an API key all the same: switch SASL off in the client"
+    )]
+    NotAsked,
 }
 
 impl CallerRefused {
     /// Whether a node that has just started may not have heard of the caller yet.
     pub fn may_be_news(&self) -> bool {
-        matches!(self, Self::Key(KeyRefused::Unknown(_)) | Self::NoAccount(_))
+        matches!(self, Self::Key(KeyRefused::Unknown(_)) | Self::NoAccount(_) | Self::NotProven(_))
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::HeaderMap;
-use meridian_access::{ApiKey, KeyRefused, PrincipalName, StoredKey};
+use meridian_access::{ApiKey, KeyRefused, PrincipalName, Proof, Signature, StoredKey, without_secrets};
 use meridian_metadata::catalog::Catalog;
 use meridian_types::Timestamp;
 use meridian_wire::ApiError;
@@ -28,6 +28,29 @@ impl Gateway {
             }
             Err(refused) => Err(self.refuse_login(refused, from)),
         }
+    }
+
+    /// The same by a proof of SCRAM, with what the client is answered.
+    ///
+    /// # Errors
+    /// See [`Gateway::log_in`].
+    pub(crate) fn log_in_by(
+        &self,
+        proof: &Proof,
+        from: SocketAddr,
+    ) -> Result<(Arc<StoredKey>, Signature), ApiError> {
+        let state = self.catalog().state();
+        let refused = match state.access().key_proven_by(proof) {
+            Some((key, signature)) if key.is_valid_at(self.clock().now()) => {
+                self.note_used(&state, key.id);
+                return Ok((key.clone(), signature));
+            }
+            Some((key, _)) => KeyRefused::Expired(key.id).into(),
+            // Clients want an answer that only one who knows the key can give.
+            None if !self.config().authentication => CallerRefused::NotAsked,
+            None => CallerRefused::NotProven(without_secrets(proof.principal.as_str())),
+        };
+        Err(self.refuse_login(refused, from))
     }
 
     /// The same by a certificate, of which the name is given that is in it.

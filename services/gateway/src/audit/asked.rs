@@ -418,6 +418,7 @@ mod tests {
             id,
             principal: billing(),
             hash: ApiKey::new(id, [1; 32]).hash(),
+            scram: None,
             created_at: Timestamp(1),
             expires_at: None,
             last_used: None,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use http::uri::PathAndQuery;
-use meridian_access::Resource;
+use meridian_access::{PrincipalName, Proof, Resource, Signature};
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
 use meridian_region::Route;
@@ -52,7 +52,6 @@ impl Guests {
         certificate: Option<&str>,
         key: Option<&str>,
     ) -> Result<Guest, ApiError> {
-        let connection = Connection::from_address(from);
         let login = match (key, certificate) {
             _ if !self.gateway.config().authentication => None,
             (Some(key), _) => {
@@ -65,6 +64,22 @@ impl Guests {
             }
             (None, None) => return Err(self.gateway.refuse_login(CallerRefused::NothingShown, from)),
         };
+        self.guest(from, login)
+    }
+
+    /// Lets a client in by a proof of SCRAM, and gives what it is answered.
+    ///
+    /// # Errors
+    /// See [`Guests::let_in`].
+    pub fn let_in_by(&self, from: SocketAddr, proof: &Proof) -> Result<(Guest, Signature), ApiError> {
+        let (key, signature) = self.gateway.log_in_by(proof, from)?;
+        let asks = self.gateway.config().authentication;
+        let login = asks.then(|| (key.principal.clone(), LoggedIn::Key(key.id)));
+        Ok((self.guest(from, login)?, signature))
+    }
+
+    fn guest(&self, from: SocketAddr, login: Option<(PrincipalName, LoggedIn)>) -> Result<Guest, ApiError> {
+        let connection = Connection::from_address(from);
         let admit = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {

@@ -29,6 +29,8 @@ const TAKE_WITHIN: Duration = Duration::from_secs(30);
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
 /// How long a client that speaks something else waits until it is told. Those of HTTP/2 show why only for calls that they have sent by then.
 const ANSWER_STRANGERS_AFTER: Duration = Duration::from_millis(100);
+/// How long a client waits until it hears that it is not let in. So it tries no faster.
+const REFUSE_AFTER: Duration = Duration::from_millis(100);
 
 /// Serves a connection until its client closes it. Told to close, it takes no more requests, and ends once those that it has are answered.
 pub(super) async fn serve<B: Bus>(
@@ -48,6 +50,9 @@ pub(super) async fn serve<B: Bus>(
             );
             sleep(ANSWER_STRANGERS_AFTER).await;
             let _ = writer.write_all(&stranger.answer(&text)).await;
+        }
+        if matches!(trouble, Trouble::NotLetIn(_)) {
+            sleep(REFUSE_AFTER).await;
         }
         door.listener().log.note(door.address(), &trouble);
     }
@@ -121,6 +126,9 @@ async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
 }
 
 async fn work<C: Caller>(step: Step<C>) -> Result<Option<Answer>, Unanswered> {
+    if matches!(step, Step::Refuse(_)) {
+        sleep(REFUSE_AFTER).await;
+    }
     match step {
         Step::Answer(bytes) | Step::Refuse(bytes) => Ok(Some(Answer { bytes, _held: Vec::new() })),
         Step::Ask { session, request, room } => {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use kafka_protocol::protocol::StrBytes;
+use meridian_access::{Proof, Signature};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -61,13 +62,26 @@ impl<B: Bus> Door<B> {
     /// # Errors
     /// What is wrong with the key.
     pub fn let_in(&self, key: String) -> Result<(), ApiError> {
-        let caller = self.listener.bus.sign_in(&self.peer, Shown::Key(key))?;
+        self.enter(self.listener.bus.sign_in(&self.peer, Shown::Key(key))?);
+        Ok(())
+    }
+
+    /// The same by a proof of SCRAM. Gives what the client is answered.
+    ///
+    /// # Errors
+    /// What is wrong with the proof.
+    pub fn let_in_by(&self, proof: &Proof) -> Result<Signature, ApiError> {
+        let (caller, signature) = self.listener.bus.sign_in_by(&self.peer, proof)?;
+        self.enter(caller);
+        Ok(signature)
+    }
+
+    fn enter(&self, caller: B::Caller) {
         let mut session = self.session.lock();
         *session = Some(match session.take() {
             Some(before) => before.renewed(caller),
             None => self.first(caller),
         });
-        Ok(())
     }
 
     /// The place of a request. A client that has not shown a key is let in now, if its certificate does or none is needed.

@@ -6,6 +6,7 @@ mod door;
 mod frames;
 mod outbox;
 mod sasl;
+mod scram;
 mod step;
 mod strangers;
 mod trouble;

@@ -1,20 +1,37 @@
-//! How a client shows its API key: as the password of PLAIN, or as the token of OAUTHBEARER. Flows in: the mechanism that it chose, and what it
-//! sends then. Flows out: the key. Must never judge it, nor keep it.
+//! How a client shows its API key: as the password of PLAIN or SCRAM, or as the token of OAUTHBEARER. Flows in: the mechanism that it chose, and
+//! what it sends then. Flows out: the key, or a proof of it. Must never judge it, nor keep it.
+
+use meridian_access::{Proof, Salt, ScramHash};
+
+use super::scram::Challenge;
 
 /// What clients may choose.
-pub(super) const MECHANISMS: [&str; 2] = ["PLAIN", "OAUTHBEARER"];
+pub(super) const MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mechanism {
-    Plain,
-    OauthBearer,
+/// What a client's next token is.
+#[derive(Debug)]
+enum Awaited {
+    Password,
+    Bearer,
+    ScramUser(ScramHash),
+    ScramProof(Challenge),
+}
+
+/// What a token comes to.
+pub(super) enum Heard {
+    /// The client has shown its key.
+    Key(String),
+    /// It is told this, and sends another token.
+    Challenge(String),
+    /// It says that it has a key.
+    Proof(Proof),
 }
 
 /// What a client has said of how it will show its key.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
-    chosen: Option<Mechanism>,
-    /// In the handshake's version 0 the token follows without a header.
+    awaited: Option<Awaited>,
+    /// In the handshake's version 0 tokens follow without a header.
     is_token_bare: bool,
 }
 
@@ -22,29 +39,39 @@ impl Handshake {
     /// The client chooses. False: there is no such mechanism.
     pub fn choose(&mut self, mechanism: &str, version: i16) -> bool {
         self.is_token_bare = version == 0;
-        self.chosen = match mechanism {
-            "PLAIN" => Some(Mechanism::Plain),
-            "OAUTHBEARER" => Some(Mechanism::OauthBearer),
+        self.awaited = match mechanism {
+            "PLAIN" => Some(Awaited::Password),
+            "SCRAM-SHA-256" => Some(Awaited::ScramUser(ScramHash::Sha256)),
+            "SCRAM-SHA-512" => Some(Awaited::ScramUser(ScramHash::Sha512)),
+            "OAUTHBEARER" => Some(Awaited::Bearer),
             _ => None,
         };
-        self.chosen.is_some()
+        self.awaited.is_some()
     }
 
     /// Whether the next frame is a token, and no request.
     pub fn awaits_bare_token(&self) -> bool {
-        self.chosen.is_some() && self.is_token_bare
+        self.awaited.is_some() && self.is_token_bare
     }
 
-    /// The key in a token. One is enough with either mechanism, so the handshake is over.
+    /// Takes a token. Unless it is answered with a challenge, the handshake is over.
     ///
     /// # Errors
     /// What is wrong with it, for the client.
-    pub fn key(&mut self, token: &[u8]) -> Result<String, &'static str> {
-        let mechanism = self.chosen.take().ok_or("a mechanism is chosen first, by a SaslHandshake")?;
+    pub fn hear(&mut self, token: &[u8]) -> Result<Heard, &'static str> {
+        let awaited = self.awaited.take().ok_or("a mechanism is chosen first, by a SaslHandshake")?;
         let token = std::str::from_utf8(token).map_err(|_| "the SASL token is no UTF-8")?;
-        match mechanism {
-            Mechanism::Plain => password(token),
-            Mechanism::OauthBearer => bearer(token),
+        match awaited {
+            Awaited::Password => password(token).map(Heard::Key),
+            Awaited::Bearer => bearer(token).map(Heard::Key),
+            Awaited::ScramUser(hash) => {
+                let nonce = format!("{:032x}", rand::random::<u128>());
+                let challenge = Challenge::new(hash, token, &nonce, Salt::of)?;
+                let answer = challenge.answer().to_owned();
+                self.awaited = Some(Awaited::ScramProof(challenge));
+                Ok(Heard::Challenge(answer))
+            }
+            Awaited::ScramProof(challenge) => challenge.proof(token).map(Heard::Proof),
         }
     }
 }
@@ -77,7 +104,8 @@ mod tests {
     fn shown(mechanism: &str, token: &str) -> Result<String, &'static str> {
         let mut handshake = Handshake::default();
         assert!(handshake.choose(mechanism, 1) && !handshake.awaits_bare_token());
-        handshake.key(token.as_bytes())
+        let Heard::Key(key) = handshake.hear(token.as_bytes())? else { panic!("one token is enough") };
+        Ok(key)
     }
 
     #[test]
@@ -105,10 +133,10 @@ mod tests {
     #[test]
     fn a_mechanism_comes_first_and_old_clients_send_tokens_bare() {
         let mut handshake = Handshake::default();
-        assert!(handshake.key(b"\0app\0mk_1").is_err());
+        assert!(handshake.hear(b"\0app\0mk_1").is_err());
         assert!(!handshake.choose("GSSAPI", 0) && !handshake.awaits_bare_token());
         assert!(handshake.choose("PLAIN", 0) && handshake.awaits_bare_token());
-        assert!(handshake.key(b"\0app\0mk_1").is_ok() && !handshake.awaits_bare_token());
+        assert!(handshake.hear(b"\0app\0mk_1").is_ok() && !handshake.awaits_bare_token());
         assert!(MECHANISMS.iter().all(|mechanism| handshake.choose(mechanism, 1)));
     }
 }

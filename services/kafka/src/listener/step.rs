@@ -1,7 +1,7 @@
 //! What is done about a frame. Flows in: a client's bytes. Flows out: a request for a handler, or an answer: who the client is and which versions
 //! there are is answered here, for that comes before anybody is let in.
 
-use bytes::{Buf as _, BytesMut, TryGetError};
+use bytes::{Buf as _, BufMut as _, BytesMut, TryGetError};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{
     ApiKey, RequestHeader, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
@@ -13,7 +13,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::door::Door;
 use super::frames::Frame;
-use super::sasl::{Handshake, MECHANISMS};
+use super::sasl::{Handshake, Heard, MECHANISMS};
+use super::scram;
 use super::trouble::Trouble;
 use crate::bus::{Bus, Caller};
 use crate::dispatch::Request;
@@ -59,10 +60,12 @@ pub(super) fn step<B: Bus>(
 ) -> Result<Step<B::Caller>, Trouble> {
     let Frame { mut bytes, room } = frame;
     if handshake.awaits_bare_token() {
-        let key = handshake.key(&bytes).map_err(|why| ApiError::new(Reason::Unauthenticated, why))?;
-        door.let_in(key)?;
-        // A token without a byte: nothing but its length.
-        return Ok(Step::Answer(BytesMut::from(&[0; 4][..])));
+        let token = authenticate(&bytes, handshake, door)?;
+        let mut answer = BytesMut::new();
+        // About as long as the client's token, which came in a frame.
+        answer.put_u32(token.len() as u32);
+        answer.put_slice(token.as_bytes());
+        return Ok(Step::Answer(answer));
     }
     let (key, version, correlation_id) = numbers(&bytes).map_err(|_| Trouble::NoRequest)?;
     let Some(key) = versions::find(key, version) else {
@@ -91,17 +94,28 @@ pub(super) fn step<B: Bus>(
         }
         ApiKey::SaslAuthenticate => {
             let asked: SaslAuthenticateRequest = request.read()?;
-            let key = handshake.key(&asked.auth_bytes).map_err(str::to_owned);
-            let let_in = key.and_then(|key| door.let_in(key).map_err(|refused| refused.message));
             let response = SaslAuthenticateResponse::default();
-            let Err(why) = let_in else {
-                return Ok(Step::Answer(request.framed(&response.with_error_message(None))?));
+            let why = match authenticate(&asked.auth_bytes, handshake, door) {
+                Ok(token) => {
+                    let response = response.with_error_message(None).with_auth_bytes(token.into());
+                    return Ok(Step::Answer(request.framed(&response)?));
+                }
+                Err(refused) => refused.message,
             };
             let response = response.with_error_code(ResponseError::SaslAuthenticationFailed.code());
             let response = response.with_error_message(Some(StrBytes::from_string(why)));
             Ok(Step::Refuse(request.framed(&response)?))
         }
         _ => Ok(Step::Ask { session: door.session(client_id)?, request, room }),
+    }
+}
+
+/// Takes a token of SASL, and gives the node's, which may be empty. The client is in after its last one.
+fn authenticate<B: Bus>(token: &[u8], handshake: &mut Handshake, door: &Door<B>) -> Result<String, ApiError> {
+    match handshake.hear(token).map_err(|why| ApiError::new(Reason::Unauthenticated, why))? {
+        Heard::Key(key) => door.let_in(key).map(|()| String::new()),
+        Heard::Challenge(challenge) => Ok(challenge),
+        Heard::Proof(proof) => door.let_in_by(&proof).map(|signature| scram::last_word(&signature)),
     }
 }
 

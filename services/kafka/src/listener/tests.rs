@@ -3,6 +3,8 @@
 use std::future::ready;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -12,6 +14,7 @@ use kafka_protocol::messages::{
     SaslHandshakeResponse, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
+use meridian_access::{Proof, Salt, ScramHash};
 use meridian_types::Offset;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::task::JoinHandle;
@@ -56,13 +59,18 @@ impl Client {
         self.io.write_all(bytes).await.unwrap();
     }
 
-    /// The next answer: what it is the answer to, and what follows that. None: the connection was closed.
-    async fn receive(&mut self) -> Option<(i32, Bytes)> {
+    /// None: the connection was closed.
+    async fn receive_frame(&mut self) -> Option<Bytes> {
         let length = self.io.read_u32().await.ok()? as usize;
         let mut bytes = vec![0; length];
         self.io.read_exact(&mut bytes).await.unwrap();
-        let correlation_id = i32::from_be_bytes(bytes[..4].try_into().unwrap());
-        Some((correlation_id, Bytes::from(bytes).slice(4..)))
+        Some(bytes.into())
+    }
+
+    /// The next answer: what it is the answer to, and what follows that. None: the connection was closed.
+    async fn receive(&mut self) -> Option<(i32, Bytes)> {
+        let bytes = self.receive_frame().await?;
+        Some((i32::from_be_bytes(bytes[..4].try_into().unwrap()), bytes.slice(4..)))
     }
 
     async fn ask<A: Decodable>(&mut self, key: ApiKey, version: i16, request: &impl Encodable) -> A {
@@ -77,8 +85,8 @@ impl Client {
         self.ask(ApiKey::SaslHandshake, version, &request).await
     }
 
-    async fn show(&mut self, token: &'static [u8]) -> SaslAuthenticateResponse {
-        let request = SaslAuthenticateRequest::default().with_auth_bytes(Bytes::from_static(token));
+    async fn show(&mut self, token: &[u8]) -> SaslAuthenticateResponse {
+        let request = SaslAuthenticateRequest::default().with_auth_bytes(Bytes::copy_from_slice(token));
         self.ask(ApiKey::SaslAuthenticate, 1, &request).await
     }
 
@@ -134,6 +142,61 @@ async fn a_key_is_shown_as_a_password_or_a_token() {
     assert!(old.is_in().await);
 }
 
+/// What a client of SCRAM says first,
+const SCRAM_FIRST: &str = "n,,n=billing,r=theirs";
+
+/// and last.
+fn scram_last(hash: ScramHash, challenge: &[u8], password: &str) -> String {
+    let challenge = std::str::from_utf8(challenge).unwrap();
+    let [nonce, salt, "i=4096"] = challenge.split(',').collect::<Vec<_>>()[..] else { panic!("{challenge}") };
+    let salt = Salt(BASE64.decode(&salt[2..]).unwrap().try_into().unwrap());
+    let exchange = format!("{},{challenge},c=biws,{nonce}", &SCRAM_FIRST[3..]);
+    let proof = Proof::new("service:billing".parse().unwrap(), hash, exchange, password, salt);
+    format!("c=biws,{nonce},p={}", BASE64.encode(proof.bytes))
+}
+
+#[tokio::test]
+async fn a_key_is_proven_by_scram() {
+    let bus = FakeBus::with_key("mk_1");
+    let mut client = Client::of(&bus);
+    for (mechanism, hash) in [("SCRAM-SHA-256", ScramHash::Sha256), ("SCRAM-SHA-512", ScramHash::Sha512)] {
+        assert_eq!(client.choose(mechanism, 1).await.error_code, 0);
+        let challenge = client.show(SCRAM_FIRST.as_bytes()).await.auth_bytes;
+        let last = client.show(scram_last(hash, &challenge, "mk_1").as_bytes()).await;
+        assert!(last.error_code == 0 && last.auth_bytes.starts_with(b"v="), "{last:?}");
+        assert!(client.is_in().await, "{mechanism}");
+    }
+    let mut old = Client::of(&bus);
+    old.choose("SCRAM-SHA-256", 0).await;
+    old.send_frame(SCRAM_FIRST.as_bytes()).await;
+    let challenge = old.receive_frame().await.unwrap();
+    old.send_frame(scram_last(ScramHash::Sha256, &challenge, "mk_1").as_bytes()).await;
+    assert!(old.receive_frame().await.unwrap().starts_with(b"v="));
+    assert!(old.is_in().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_proves_no_key_is_not_let_in_and_waits_to_hear_it() {
+    let bus = FakeBus::with_key("mk_1");
+    let challenged = async || {
+        let mut client = Client::of(&bus);
+        client.choose("SCRAM-SHA-256", 1).await;
+        let challenge = client.show(SCRAM_FIRST.as_bytes()).await.auth_bytes;
+        (client, challenge)
+    };
+    let (mut half_way, before) = challenged().await;
+    assert!(!half_way.is_in().await);
+    for (password, is_replayed) in [("mk_2", false), ("mk_1", true)] {
+        let (mut client, challenge) = challenged().await;
+        let last = scram_last(ScramHash::Sha256, if is_replayed { &before } else { &challenge }, password);
+        let asked = tokio::time::Instant::now();
+        let refused = client.show(last.as_bytes()).await;
+        assert!(refused.error_code == 58 && refused.auth_bytes.is_empty(), "{refused:?}");
+        assert!(asked.elapsed() >= Duration::from_millis(100));
+        assert!(client.receive().await.is_none(), "closed");
+    }
+}
+
 #[tokio::test]
 async fn who_shows_no_key_or_a_wrong_one_is_not_let_in() {
     let bus = FakeBus::with_key("mk_1");
@@ -147,7 +210,7 @@ async fn who_shows_no_key_or_a_wrong_one_is_not_let_in() {
 
     let mut client = Client::of(&bus);
     let refused = client.choose("GSSAPI", 1).await;
-    assert_eq!((refused.error_code, refused.mechanisms.len()), (33, 2));
+    assert_eq!((refused.error_code, refused.mechanisms.len()), (33, 4));
     assert!(client.receive().await.is_none(), "closed");
 
     // It does not even get to send much.

@@ -4,7 +4,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use meridian_access::{
-    ApiKey, Denied, Grant, Grants, KeyId, KeyRefused, Kind, Permission, PrincipalName, Resource, StoredKey,
+    ApiKey, Denied, Grant, Grants, KeyId, KeyRefused, Kind, Permission, PrincipalName, Proof, Resource,
+    Signature, StoredKey,
 };
 use meridian_types::Timestamp;
 use rpds::RedBlackTreeMapSync;
@@ -49,6 +50,12 @@ impl Access {
     /// [`KeyRefused`]: nobody.
     pub fn principal_of(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyRefused> {
         self.keys.get(&key.id()).ok_or(KeyRefused::Unknown(key.id()))?.check(key, now)
+    }
+
+    /// The key that a proof of SCRAM was made with, expired or not, and the answer to that. None: no key of its principal.
+    pub fn key_proven_by(&self, proof: &Proof) -> Option<(&Arc<StoredKey>, Signature)> {
+        let mut own = self.keys().filter(|key| key.principal == proof.principal);
+        own.find_map(|key| Some((key, key.scram.as_ref()?.check(proof)?)))
     }
 
     /// Whether a principal may do something.

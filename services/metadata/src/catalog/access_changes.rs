@@ -10,14 +10,15 @@ use super::refusal::{Refusal, RefusalCode as Code};
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
-use super::{ACCESS, AUDIT, GROUPS};
+use super::{ACCESS, AUDIT, GROUPS, SCRAM};
 
 impl AccessChange {
-    /// The feature level that it needs: nodes of earlier builds do not know all roles, nor groups.
+    /// The feature level that it needs: nodes of earlier builds do not know all roles, nor groups, nor SCRAM.
     pub fn level(&self) -> u32 {
         match self {
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.resource.is_group() => GROUPS,
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Auditor => AUDIT,
+            Self::CreateApiKey(key) if key.scram.is_some() => SCRAM,
             _ => ACCESS,
         }
     }

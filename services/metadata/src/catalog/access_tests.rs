@@ -1,6 +1,6 @@
 //! What is said of who may do what, and what is refused.
 
-use meridian_access::{ApiKey, Grant, KeyId, PrincipalName, StoredKey};
+use meridian_access::{ApiKey, Grant, KeyId, PrincipalName, Proof, Salt, ScramHash, StoredKey};
 
 use super::*;
 
@@ -17,6 +17,7 @@ fn key(id: u64, principal: &str, expires: Option<u64>) -> StoredKey {
         id: KeyId(id),
         principal: who(principal),
         hash: ApiKey::new(KeyId(id), [id as u8; 32]).hash(),
+        scram: None,
         created_at: Timestamp(0),
         expires_at: expires.map(Timestamp),
         last_used: None,
@@ -153,4 +154,37 @@ fn what_has_nothing_to_hold_on_to_is_refused() {
     }
     catalog.feature_level = ACCESS - 1;
     assert_eq!(change(&mut catalog, 9, account("service:x")), Err(RefusalCode::FeatureLevel));
+}
+
+#[test]
+fn each_key_of_an_account_proves_itself_that_was_made_once_all_nodes_knew_scram() {
+    let (mut catalog, billing) = (owned(), who("service:billing"));
+    let secret = |id: u64| ApiKey::new(KeyId(id), [id as u8; 32]);
+    let for_scram = |id| {
+        let scram = Some(Box::new(secret(id).verifiers(&billing)));
+        AccessChange::CreateApiKey(StoredKey { scram, ..key(id, "service:billing", None) })
+    };
+    catalog.feature_level = SCRAM - 1;
+    change(&mut catalog, 9, account("service:billing")).unwrap();
+    assert_eq!(change(&mut catalog, 9, for_scram(2)), Err(RefusalCode::FeatureLevel));
+    assert_eq!(
+        change(&mut catalog, 9, AccessChange::CreateApiKey(key(2, "service:billing", None))),
+        Ok(true)
+    );
+    catalog.feature_level = SCRAM;
+    for one in [for_scram(3), for_scram(4), for_scram(5), AccessChange::RevokeApiKey(KeyId(5))] {
+        assert_eq!(change(&mut catalog, 9, one), Ok(true));
+    }
+    let restored = Catalog::restore(&catalog.snapshot()).unwrap();
+    let proven = |name: &str, id, hash| {
+        let proof = Proof::new(who(name), hash, "said".into(), &secret(id).reveal(), Salt::of(&billing));
+        restored.access().key_proven_by(&proof).map(|(key, _)| key.id.0)
+    };
+    for hash in [ScramHash::Sha256, ScramHash::Sha512] {
+        assert_eq!(
+            [2, 3, 4, 5].map(|id| proven("service:billing", id, hash)),
+            [None, Some(3), Some(4), None]
+        );
+        assert_eq!(proven("user:ada", 3, hash), None, "it is not hers");
+    }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use meridian_access::{Grant, KeyHash, KeyId, StoredKey};
+use meridian_access::{Grant, KeyHash, KeyId, StoredKey, Verifier, Verifiers};
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_change_access::Change as WireChange;
@@ -79,6 +79,10 @@ impl TryFrom<v1::CatalogServiceAccount> for ServiceAccountRow {
 }
 
 fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
+    let verifier = |verifier: &Verifier| v1::CatalogScramVerifier {
+        stored_key: verifier.stored_key.clone().into(),
+        server_key: verifier.server_key.clone().into(),
+    };
     v1::CatalogApiKey {
         id: key.id.0,
         principal: key.principal.to_string(),
@@ -86,16 +90,24 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
         created_at_ms: key.created_at.0,
         expires_at_ms: key.expires_at.map_or(0, |at| at.0),
         last_used_ms: key.last_used.map_or(0, |at| at.0),
+        scram_sha256: key.scram.as_ref().map(|scram| verifier(&scram.sha256)),
+        scram_sha512: key.scram.as_ref().map(|scram| verifier(&scram.sha512)),
     }
 }
 
 fn key_of(wire: &v1::CatalogApiKey) -> Result<StoredKey, Refusal> {
     let hash = wire.blake3.as_ref().try_into();
     let hash = hash.map_err(|_| Refusal::new(RefusalCode::Malformed, "a key's hash has 32 bytes"))?;
+    let verifier = |wire: &Option<v1::CatalogScramVerifier>| {
+        let wire = wire.as_ref()?;
+        Some(Verifier { stored_key: wire.stored_key.to_vec(), server_key: wire.server_key.to_vec() })
+    };
+    let scram = verifier(&wire.scram_sha256).zip(verifier(&wire.scram_sha512));
     Ok(StoredKey {
         id: KeyId(wire.id),
         principal: read(&wire.principal)?,
         hash: KeyHash(hash),
+        scram: scram.map(|(sha256, sha512)| Box::new(Verifiers { sha256, sha512 })),
         created_at: Timestamp(wire.created_at_ms),
         expires_at: time(wire.expires_at_ms),
         last_used: time(wire.last_used_ms),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use meridian_access::{Proof, Signature};
 use meridian_gateway::{GivenLane, Guest, LaneExtent, LanePart};
 use meridian_kafka::{
     Broker, Bus, Caller, Extent, Given, Peer, Publish, Published, Shown, StreamView, Wanted, World,
@@ -43,6 +44,11 @@ impl Bus for NodeBus {
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn sign_in_by(&self, peer: &Peer, proof: &Proof) -> Result<(NodeCaller, Signature), ApiError> {
+        let (guest, signature) = self.0.0.guests.let_in_by(peer.address, proof)?;
+        Ok((NodeCaller { bus: self.clone(), guest }, signature))
     }
 }
 

@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use meridian_gateway::{
     BrowserCalls, ConnectionPlaces, Environment, Gateway, GatewayConfig, GatewayParts, Health, HttpLimits,
     accept, routes, serve as serve_clients,
@@ -143,8 +144,15 @@ impl Clients {
                 );
                 ready.await;
             }
-            // Before clients come: the first one may be the first owner.
-            let _ = tokio::time::timeout(OWNER_WITHIN, owner_key::admit(&node.config, gateway)).await;
+            // Before clients come: the first one may be the first owner, and its key is to be for SCRAM too.
+            let wants_scram = node.config.auth.required && node.config.listen.kafka.is_some();
+            let first_owner = async {
+                if wants_scram && owner_key::is_waiting(&node.config) {
+                    gateway.allow_scram().await;
+                }
+                owner_key::admit(&node.config, gateway).await;
+            };
+            let _ = tokio::time::timeout(OWNER_WITHIN, first_owner).await;
             gateway.set_ready();
             health.set_serving(true).await;
             tracing::info!(client = %node.config.listen.client, "ready");
@@ -152,6 +160,7 @@ impl Clients {
                 gateway.clone().keep_addresses_checked(),
                 gateway.clone().keep_noting_keys(),
                 owner_key::keep_admitting(&node.config, gateway),
+                OptionFuture::from(wants_scram.then(|| gateway.until_scram_is_allowed())),
             );
         };
         tokio::select! {

@@ -1,0 +1,58 @@
+//! What the catalog keeps of a new API key: its hash, and once all nodes know SCRAM what that needs. Making a key raises no feature level for that:
+//! a node that has clients for it does.
+
+use std::time::Duration;
+
+use meridian_access::{ApiKey, PrincipalName, StoredKey};
+use meridian_metadata::catalog::SCRAM;
+use meridian_types::Timestamp;
+use meridian_wire::{ApiError, Reason};
+
+use crate::gateway::Gateway;
+
+/// How often it is looked whether all nodes know SCRAM.
+const AGAIN: Duration = Duration::from_secs(1);
+
+impl Gateway {
+    /// See the module.
+    ///
+    /// # Errors
+    /// The node ends.
+    pub(super) async fn to_be_stored(
+        &self,
+        key: &ApiKey,
+        principal: PrincipalName,
+        expires_at: Option<Timestamp>,
+    ) -> Result<StoredKey, ApiError> {
+        let scram = if self.catalog().state().feature_level() >= SCRAM {
+            let (key, principal) = (key.clone(), principal.clone());
+            let made = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
+            Some(made.map_err(|error| ApiError::new(Reason::Internal, format!("no key was made: {error}")))?)
+        } else {
+            None
+        };
+        let (id, hash, created_at) = (key.id(), key.hash(), self.clock().now());
+        Ok(StoredKey {
+            id,
+            principal,
+            hash,
+            scram: scram.map(Box::new),
+            created_at,
+            expires_at,
+            last_used: None,
+        })
+    }
+
+    /// Has keys that are made from now on sign in by SCRAM too. False: not yet, for a node does not know it or the catalog has no leader.
+    pub async fn allow_scram(&self) -> bool {
+        let raised = self.raise_feature_level(SCRAM).await;
+        raised.inspect_err(|error| tracing::debug!(%error, "new API keys are not for SCRAM yet")).is_ok()
+    }
+
+    /// The same, until it is so.
+    pub async fn until_scram_is_allowed(&self) {
+        while !self.allow_scram().await {
+            tokio::time::sleep(AGAIN).await;
+        }
+    }
+}

@@ -63,6 +63,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// The streams that the client may see, by name.
     fn streams(&self) -> Vec<Arc<StreamView>>;
 
+    /// Their names alone, which take less.
+    fn names(&self) -> Names;
+
+    /// By what it is known whether these are the same as at another time, or as another client's.
+    fn sight(&self) -> Sight;
+
     /// One of them. A name that is unknown here is looked up again where that is decided.
     ///
     /// # Errors
@@ -116,6 +122,24 @@ pub struct World {
     pub brokers: Vec<Broker>,
     /// This region.
     pub region: RegionName,
+}
+
+/// See [`Caller::names`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Names {
+    /// Of the streams that the client may see.
+    pub streams: Vec<StreamName>,
+    /// Of the regions that write them besides this one.
+    pub other_regions: Vec<RegionName>,
+}
+
+/// Clients with equal ones see the same streams.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sight {
+    /// Whose it is; empty: of whoever is not asked who it is.
+    pub of: String,
+    /// Rises with each change of streams, regions or grants, and with others.
+    pub revision: u64,
 }
 
 /// A node as Kafka's clients find it.

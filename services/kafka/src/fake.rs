@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::bus::{
-    Broker, Bus, Caller, Extent, Given, Peer, Publish, Published, Shown, StreamView, Wanted, World, Writer,
+    Broker, Bus, Caller, Extent, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView, Wanted,
+    World, Writer,
 };
 
 /// This region's origin.
@@ -204,6 +205,16 @@ impl Caller for FakeCaller {
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
         self.0.world.lock().streams.values().cloned().collect()
+    }
+
+    fn names(&self) -> Names {
+        let streams = self.streams().iter().map(|stream| stream.name.clone()).collect();
+        Names { streams, other_regions: vec![RegionName::new("eu").unwrap()] }
+    }
+
+    fn sight(&self) -> Sight {
+        // Each stream that is made adds some.
+        Sight { of: String::new(), revision: self.0.world.lock().lanes.len() as u64 }
     }
 
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {

@@ -23,6 +23,7 @@ mod versions;
 mod fake;
 
 pub use bus::{
-    Broker, Bus, Caller, Extent, Given, Peer, Publish, Published, Shown, StreamView, Wanted, World, Writer,
+    Broker, Bus, Caller, Extent, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView, Wanted,
+    World, Writer,
 };
 pub use listener::{Settings, serve};

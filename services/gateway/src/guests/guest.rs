@@ -188,6 +188,11 @@ impl Guest {
         })
     }
 
+    /// Who the client is; none: it was not asked.
+    pub fn principal(&self) -> Option<&PrincipalName> {
+        self.0.looks.gateway.principal()
+    }
+
     /// The streams that the client sees, by name.
     pub fn streams(&self) -> Vec<Arc<StreamRow>> {
         let Some((gateway, state, tenant)) = self.own_streams() else { return Vec::new() };

@@ -8,6 +8,7 @@ pub(crate) mod assignors;
 pub(crate) mod classic;
 pub(crate) mod group;
 pub(crate) mod modern;
+pub(crate) mod patterns;
 pub(crate) mod seat;
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use crate::bus::Caller;
 use crate::refusals;
 use group::Group;
+use patterns::Patterns;
 
 /// The most members that a group has.
 const MEMBERS: usize = 1000;
@@ -60,11 +62,13 @@ pub(crate) struct Groups<C: Caller> {
     by_name: Mutex<HashMap<GroupName, Arc<Group<C>>>>,
     /// What they take, by their own word.
     taken: Arc<AtomicUsize>,
+    /// What their members' patterns match.
+    pub patterns: Patterns,
 }
 
 impl<C: Caller> Default for Groups<C> {
     fn default() -> Self {
-        Self { by_name: Mutex::default(), taken: Arc::default() }
+        Self { by_name: Mutex::default(), taken: Arc::default(), patterns: Patterns::default() }
     }
 }
 

@@ -24,6 +24,23 @@ pub(crate) const AWAY: i32 = -2;
 /// The highest epoch, which 1 follows. librdkafka reads a member's id up to the next zero byte, and that must be the first one of the epoch.
 const LAST: i32 = 0xff_ffff;
 
+/// A pattern by which a member reads, and what it has matched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Matched {
+    pub pattern: Arc<str>,
+    /// When that was looked up: see [`Sight`](crate::Sight).
+    pub revision: u64,
+    pub names: Arc<[Arc<str>]>,
+}
+
+impl Matched {
+    /// About how much memory it takes.
+    pub fn bytes(&self) -> usize {
+        const NAME: usize = 32;
+        self.pattern.len() + self.names.iter().map(|name| NAME + name.len()).sum::<usize>()
+    }
+}
+
 /// A member's sign of life. What is none is as it was.
 #[derive(Clone, Debug)]
 pub(crate) struct Beat {
@@ -39,7 +56,9 @@ pub(crate) struct Beat {
     pub patience: Option<Duration>,
     /// What it reads.
     pub names: Option<Vec<Arc<str>>>,
-    /// The topics of these names that there are, and how many partitions each has.
+    /// What it reads besides; none: it has no pattern.
+    pub matched: Option<Matched>,
+    /// The topics of all these names that there are, and how many partitions each has.
     pub topics: BTreeMap<Uuid, i32>,
     pub assignor: Option<Assignor>,
     /// What it has by its own word.
@@ -63,6 +82,7 @@ pub(crate) struct Member {
     pub client: Arc<str>,
     pub host: Arc<str>,
     pub names: Vec<Arc<str>>,
+    pub matched: Option<Matched>,
     pub epoch: i32,
     /// What it is to have.
     pub target: BTreeSet<TopicPartition>,
@@ -130,14 +150,15 @@ impl Modern {
         let comes = beat.epoch == 0;
         let is_new = if comes { self.admit(&beat, now)? } else { false };
         self.check(&beat)?;
-        let is_whole = comes || beat.patience.is_some() && beat.names.is_some() && beat.owns.is_some();
+        let says_what = beat.names.is_some() || beat.matched.is_some();
+        let is_whole = comes || beat.patience.is_some() && says_what && beat.owns.is_some();
         let member = self.members.get_mut(&beat.member).ok_or(ResponseError::UnknownMemberId)?;
         let is_whole = is_whole || beat.epoch != member.epoch;
         let reads_as_before = member.topics == beat.topics;
         let assignor = beat.assignor.or(member.assignor);
         let has_changed = is_new || !reads_as_before || assignor != member.assignor;
         (member.topics, member.assignor, member.heard) = (beat.topics, assignor, now);
-        (member.client, member.host) = (beat.client, beat.host);
+        (member.client, member.host, member.matched) = (beat.client, beat.host, beat.matched);
         member.rack = beat.rack.or(member.rack.take());
         member.names = beat.names.unwrap_or_else(|| std::mem::take(&mut member.names));
         member.patience = beat.patience.unwrap_or(member.patience);
@@ -262,6 +283,7 @@ impl Modern {
             let names: usize = member.names.iter().map(|name| name.len()).sum();
             MEMBER_BYTES
                 + names
+                + member.matched.as_ref().map_or(0, Matched::bytes)
                 + PARTITION * (member.has.len() + member.gives_up.len() + member.target.len())
         };
         self.members.values().map(of).sum()
@@ -288,6 +310,7 @@ impl Modern {
                 client: beat.client.clone(),
                 host: beat.host.clone(),
                 names: Vec::new(),
+                matched: None,
                 epoch: 0,
                 target: BTreeSet::new(),
                 has: BTreeMap::new(),

@@ -20,6 +20,7 @@ fn beat(member: &str, epoch: i32, topics: &[(u128, i32)]) -> Beat {
         host: "here".into(),
         patience: (epoch == 0).then_some(PATIENCE),
         names: (epoch == 0).then(Vec::new),
+        matched: None,
         topics: topics.iter().map(|&(id, partitions)| (topic(id), partitions)).collect(),
         assignor: None,
         owns: (epoch == 0).then(BTreeSet::new),

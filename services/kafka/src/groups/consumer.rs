@@ -1,6 +1,6 @@
 //! Members of Kafka's consumer protocol (KIP-848): ConsumerGroupHeartbeat, ConsumerGroupDescribe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, TopicName,
 };
-use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
 use super::{by_topic, kept, rights, text};
@@ -23,8 +22,9 @@ use crate::coordinator::GroupName;
 use crate::coordinator::assignors::{Assignor, TopicPartition};
 use crate::coordinator::classic::Who;
 use crate::coordinator::group::Members;
-use crate::coordinator::modern::{AWAY, Beat, Member, Told};
+use crate::coordinator::modern::{AWAY, Beat, Matched, Member, Told};
 use crate::session::Session;
+use crate::topic::pattern::BadPattern;
 use crate::topic::{find, names};
 
 /// The epoch by which a member leaves.
@@ -33,18 +33,24 @@ const LEAVES: i32 = -1;
 /// Why a member is refused, and what is wrong, where the number alone does not say it.
 struct Refused {
     error: ResponseError,
-    message: Option<&'static str>,
+    message: Option<String>,
 }
 
 impl From<ResponseError> for Refused {
     fn from(error: ResponseError) -> Self {
         let others = "the group has members of Kafka's classic protocol: stop them first";
-        Self { error, message: (error == ResponseError::GroupIdNotFound).then_some(others) }
+        Self { error, message: (error == ResponseError::GroupIdNotFound).then(|| others.to_owned()) }
     }
 }
 
-fn invalid(message: &'static str) -> Refused {
-    Refused { error: ResponseError::InvalidRequest, message: Some(message) }
+impl From<BadPattern> for Refused {
+    fn from(why: BadPattern) -> Self {
+        Self { error: ResponseError::InvalidRegularExpression, message: Some(why.to_string()) }
+    }
+}
+
+fn invalid(message: &str) -> Refused {
+    Refused { error: ResponseError::InvalidRequest, message: Some(message.to_owned()) }
 }
 
 /// Answers ConsumerGroupHeartbeat.
@@ -69,7 +75,7 @@ pub(crate) async fn consumer_group_heartbeat<C: Caller>(
                 Assignment::default().with_topic_partitions(own.collect())
             })),
         Err(Refused { error, message }) => {
-            response.with_error_code(error.code()).with_error_message(message.map(StrBytes::from_static_str))
+            response.with_error_code(error.code()).with_error_message(message.map(text))
         }
     }
 }
@@ -90,14 +96,11 @@ async fn hear<C: Caller>(
         group.leave(&who, epoch == AWAY)?;
         return Ok(Told { epoch, has: None, next: Duration::ZERO });
     }
-    if request.subscribed_topic_regex.as_ref().is_some_and(|pattern| !pattern.is_empty()) {
-        let message = "topics are not looked up by a pattern here: subscribe to them by their names";
-        return Err(Refused { error: ResponseError::InvalidRegularExpression, message: Some(message) });
-    }
     if epoch < 0 {
         return Err(invalid("a member's epoch is that of the last answer, or 0 where it joins"));
     }
-    let says_all = request.rebalance_timeout_ms >= 0 && request.subscribed_topic_names.is_some();
+    let says_what = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+    let says_all = request.rebalance_timeout_ms >= 0 && says_what;
     if joins && !(says_all && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
         return Err(invalid(
             "who joins says what it reads and how long it may take to give it up, and has nothing yet",
@@ -107,21 +110,24 @@ async fn hear<C: Caller>(
         Some(name) => Some(Assignor::of(name).ok_or(ResponseError::UnsupportedAssignor)?),
         None => None,
     };
-    let said = request.subscribed_topic_names.as_ref();
-    let said: Option<Vec<Arc<str>>> = said.map(|names| names.iter().map(|name| kept(name)).collect());
-    let known = match &said {
-        Some(names) => names.clone(),
-        None => {
-            let group = session.groups().find(&name).ok_or(ResponseError::UnknownMemberId)?;
-            group.look(|members| read_by(members, member)).ok_or(ResponseError::UnknownMemberId)?
-        }
-    };
-    let known: Vec<&str> = known.iter().map(|name| &**name).collect();
-    let guest = rights::guest(session, &name, member, &known).await?;
+    let (named, matched) = reads(session, &name, member, request).await?;
+    let all = named.iter().chain(matched.iter().flat_map(|matched| &*matched.names));
+    let all: Vec<&str> = all.map(|name| &**name).collect();
+    let guest = rights::guest(session, &name, member, &all).await?;
     let caller = session.caller();
-    let topics = known.iter().filter_map(|name| names::meant(name, |stream| caller.known(stream)));
-    let topics = topics.filter(|topic| guest.streams.contains_key(&topic.stream().id));
-    let topics = topics.map(|topic| (topic.id(), topic.stream().partitions.cast_signed()));
+    let (mut topics, mut may_read) = (BTreeMap::new(), HashSet::new());
+    for name in all {
+        let topic = names::meant(name, |stream| caller.known(stream));
+        if let Some(topic) = topic.filter(|topic| guest.streams.contains_key(&topic.stream().id)) {
+            topics.insert(topic.id(), topic.stream().partitions.cast_signed());
+            may_read.insert(name);
+        }
+    }
+    // What it sees and may not read is not asked for again until something changes.
+    let matched = matched.as_ref().map(|matched| {
+        let names = matched.names.iter().filter(|name| may_read.contains(&***name));
+        Matched { names: names.cloned().collect(), ..matched.clone() }
+    });
     let beat = Beat {
         member: member.clone(),
         epoch,
@@ -130,8 +136,9 @@ async fn hear<C: Caller>(
         client: kept(session.client_id()),
         host: guest.host.clone(),
         patience: u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
-        topics: topics.collect(),
-        names: said,
+        topics,
+        names: (joins || request.subscribed_topic_names.is_some()).then(|| named.clone()),
+        matched,
         assignor,
         owns: request.topic_partitions.as_ref().map(|owns| {
             let of = |owns: &OwnPartitions| {
@@ -147,10 +154,28 @@ async fn hear<C: Caller>(
     Ok(session.groups().open(&name)?.hear(guest, beat).await?)
 }
 
-/// What a member reads by its own word.
-fn read_by(members: &Members, id: &Arc<str>) -> Option<Vec<Arc<str>>> {
-    let Members::Modern(modern) = members else { return None };
-    modern.members().get(id).map(|member| member.names.clone())
+/// What a member reads by names, and by a pattern. What it does not say is as it was, and an empty pattern is none.
+async fn reads<C: Caller>(
+    session: &Session<C>,
+    group: &GroupName,
+    member: &Arc<str>,
+    request: &ConsumerGroupHeartbeatRequest,
+) -> Result<(Vec<Arc<str>>, Option<Matched>), Refused> {
+    let of = |members: &Members| {
+        let Members::Modern(modern) = members else { return None };
+        modern.members().get(member).map(|member| (member.names.clone(), member.matched.clone()))
+    };
+    let (named, had) = if request.member_epoch == 0 {
+        (Vec::new(), None)
+    } else {
+        session.groups().find(group).and_then(|group| group.look(of)).ok_or(ResponseError::UnknownMemberId)?
+    };
+    let said = request.subscribed_topic_names.as_ref();
+    let named = said.map_or(named, |names| names.iter().map(|name| kept(name)).collect());
+    let said = request.subscribed_topic_regex.as_deref().map(kept);
+    let pattern = said.or_else(|| had.as_ref().map(|had| had.pattern.clone()));
+    let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((named, None)) };
+    Ok((named, Some(session.groups().patterns.find(session.caller(), pattern, had).await?)))
 }
 
 /// Answers ConsumerGroupDescribe.
@@ -209,6 +234,7 @@ fn shown<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMember {
         .with_client_id(text(&member.client))
         .with_client_host(text(&member.host))
         .with_subscribed_topic_names(member.names.iter().map(|name| TopicName(text(name))).collect())
+        .with_subscribed_topic_regex(member.matched.as_ref().map(|matched| text(&matched.pattern)))
         .with_assignment(partitions(by_topic(member.has())))
         .with_target_assignment(partitions(by_topic(member.target.iter())))
         .with_member_type(MODERN)

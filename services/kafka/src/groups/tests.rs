@@ -15,9 +15,10 @@ use kafka_protocol::messages::offset_delete_request::{
 use kafka_protocol::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, ConsumerProtocolSubscription, DeleteGroupsRequest, DescribeGroupsRequest,
-    GroupId, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, OffsetCommitRequest,
-    OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest, TopicName,
+    ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, ConsumerProtocolSubscription,
+    DeleteGroupsRequest, DescribeGroupsRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
+    JoinGroupResponse, LeaveGroupRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
+    SyncGroupRequest, TopicName,
 };
 use kafka_protocol::protocol::Encodable as _;
 use meridian_types::{Cursor, Lane};
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::fake::{FakeBus, FakeCaller};
 use crate::session::Session;
+use crate::topic::find::by_id;
 
 /// The bus's group `billing` of stream `orders`.
 #[derive(Default)]
@@ -36,17 +38,18 @@ struct Kept {
 }
 
 struct Rig {
+    bus: FakeBus,
     session: Session<FakeCaller>,
     kept: Arc<Mutex<Kept>>,
 }
 
 impl Rig {
-    /// Clients may do everything as `billing`, and nothing as another group.
+    /// Clients may do everything as `billing` with streams whose names begin with `orders`, and nothing else.
     fn new() -> Self {
         let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Kept>>::default());
         bus.stream("orders", 2);
         bus.on("/meridian.v1.AccessService/CheckAccess", |request: v1::CheckAccessRequest| {
-            let allowed = request.resource.ends_with("/orders@billing");
+            let allowed = request.resource.contains("/orders") && request.resource.ends_with("@billing");
             Ok(v1::CheckAccessResponse { allowed, ..v1::CheckAccessResponse::default() })
         });
         let group = kept.clone();
@@ -102,7 +105,7 @@ impl Rig {
             Ok(v1::DeleteGroupResponse {})
         });
         let session = Session::new(bus.caller(), IpAddr::V4(Ipv4Addr::LOCALHOST), Arc::default());
-        Self { session: session.next(Some(text("shop"))), kept }
+        Self { bus, session: session.next(Some(text("shop"))), kept }
     }
 
     async fn join(&self, group: &str, member: &str) -> JoinGroupResponse {
@@ -271,11 +274,45 @@ async fn a_member_of_the_consumer_protocol_hears_what_it_has() {
         .with_member_epoch(joined.member_epoch);
     let heard = consumer_group_heartbeat(&rig.session, 1, beats.clone()).await;
     assert_eq!((heard.error_code, heard.member_epoch, heard.assignment), (0, joined.member_epoch, None));
-    let pattern = joins().with_subscribed_topic_regex(Some(text("o.*")));
-    let refused = consumer_group_heartbeat(&rig.session, 1, pattern).await;
-    assert_eq!(refused.error_code, ResponseError::InvalidRegularExpression.code());
     assert_eq!(rig.join("billing", "").await.error_code, ResponseError::InconsistentGroupProtocol.code());
     consumer_group_heartbeat(&rig.session, 1, beats.with_member_epoch(-1)).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(rig.kept.lock().member.is_empty(), "the group has left the bus");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_has_what_its_pattern_matches_and_it_may_read() {
+    let rig = Rig::new();
+    rig.bus.stream("offers", 2);
+    let sign =
+        ConsumerGroupHeartbeatRequest::default().with_group_id(id("billing")).with_member_id(text("m"));
+    let joins = sign.clone().with_rebalance_timeout_ms(1000).with_topic_partitions(Some(Vec::new()));
+    let hear = async |request| {
+        let heard = consumer_group_heartbeat(&rig.session, 1, request).await;
+        assert_eq!(heard.error_code, 0, "{heard:?}");
+        let own = heard.assignment.iter().flat_map(|own| &own.topic_partitions);
+        let own = own.map(|own| by_id(rig.session.caller(), own.topic_id).unwrap().name());
+        (sign.clone().with_member_epoch(heard.member_epoch), own.collect::<Vec<_>>())
+    };
+    let bad = joins.clone().with_subscribed_topic_regex(Some(text("o(")));
+    let refused = consumer_group_heartbeat(&rig.session, 1, bad).await;
+    assert_eq!(refused.error_code, ResponseError::InvalidRegularExpression.code());
+    assert!(refused.error_message.unwrap().contains("unclosed group"));
+
+    let (beats, has) = hear(joins.with_subscribed_topic_regex(Some(text("o.*")))).await;
+    assert_eq!(has, ["orders"]);
+    let checks = || rig.bus.called().iter().filter(|path| path.ends_with("CheckAccess")).count();
+    let before = checks();
+    hear(beats.clone()).await;
+    assert_eq!(checks(), before, "nothing has changed");
+    let asked = ConsumerGroupDescribeRequest::default().with_group_ids(vec![id("billing")]);
+    let described = consumer_group_describe(&rig.session, 1, asked).await;
+    assert_eq!(described.groups[0].members[0].subscribed_topic_regex.as_deref(), Some("o.*"));
+
+    rig.bus.stream("orders-2", 2);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let (beats, has) = hear(beats).await;
+    assert_eq!(has, ["orders", "orders-2"]);
+    let by_name = beats.with_subscribed_topic_names(Some(vec![TopicName(text("orders-2"))]));
+    assert_eq!(hear(by_name.with_subscribed_topic_regex(Some(text("")))).await.1, ["orders-2"]);
 }

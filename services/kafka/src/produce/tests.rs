@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::bus::{Extent, Given, Published, Wanted, World};
+use crate::bus::{Extent, Given, Names, Published, Sight, Wanted, World};
 use crate::fake::{FakeBus, FakeCaller, batch};
 
 /// What a client sends to partitions of a topic.
@@ -106,6 +106,14 @@ impl Caller for Slow {
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
         self.bus.streams()
+    }
+
+    fn names(&self) -> Names {
+        self.bus.names()
+    }
+
+    fn sight(&self) -> Sight {
+        self.bus.sight()
     }
 
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
 use meridian_types::limits::NAME_BYTES;
-use meridian_types::{Lane, Origin, Partition, StreamId};
+use meridian_types::{Lane, Origin, Partition, RegionName, StreamId, StreamName};
 use uuid::Uuid;
 
-use crate::{StreamView, Writer};
+use crate::{Names, StreamView, Writer};
 
 /// A topic: the lanes of a stream that one region writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ impl Topic {
 
     /// Its name for Kafka's clients.
     pub(crate) fn name(&self) -> String {
-        let stream = self.stream.name.as_str();
-        if self.is_own() { stream.to_owned() } else { format!("{}.{stream}", self.writer().region) }
+        let stream = &self.stream.name;
+        if self.is_own() { stream.to_string() } else { written_in(&self.writer().region, stream) }
     }
 
     /// Its id for Kafka's clients. Whoever writes on after a restore has another one, and so has a stream that was made anew.
@@ -96,6 +96,11 @@ impl Topic {
     }
 }
 
+/// The name of what another region writes of a stream.
+fn written_in(region: &RegionName, stream: &StreamName) -> String {
+    [region.as_str(), stream.as_str()].join(".")
+}
+
 /// The first bytes of each topic id. Never 0, as Kafka keeps the lowest ids for itself.
 const MARK: u128 = 0x6d65_7231;
 
@@ -115,6 +120,15 @@ pub(crate) fn meant(name: &str, known: impl Fn(&str) -> Option<Arc<StreamView>>)
         })
     };
     known(name).and_then(Topic::own).or_else(others)
+}
+
+/// The names of [`all`] alone, in no order, and some perhaps twice.
+pub(crate) fn of(seen: &Names) -> impl Iterator<Item = String> {
+    let all = seen.streams.iter().flat_map(|stream| {
+        let others = seen.other_regions.iter().map(|region| written_in(region, stream));
+        others.chain([stream.to_string()])
+    });
+    all.filter(|name| name.len() <= NAME_BYTES)
 }
 
 /// All topics of some streams, by name. Those whose names would be too long for Kafka are left out.
@@ -143,7 +157,7 @@ pub(crate) fn all(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Incarnation, RegionId, RegionName, StreamName};
+    use meridian_types::{Incarnation, RegionId};
 
     use super::*;
 

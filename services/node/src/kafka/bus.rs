@@ -5,7 +5,8 @@ use std::sync::Arc;
 use meridian_access::{Proof, Signature};
 use meridian_gateway::{GivenLane, Guest, LaneExtent, LanePart};
 use meridian_kafka::{
-    Broker, Bus, Caller, Extent, Given, Peer, Publish, Published, Shown, StreamView, Wanted, World,
+    Broker, Bus, Caller, Extent, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView, Wanted,
+    World,
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Lane, NodeId, StreamId, TenantName, Timestamp};
@@ -102,6 +103,19 @@ impl Caller for NodeCaller {
     fn streams(&self) -> Vec<Arc<StreamView>> {
         let (parts, views) = &*self.bus.0;
         views.of_all(parts, &self.guest.streams())
+    }
+
+    fn names(&self) -> Names {
+        let Parts { catalog, me, .. } = &self.bus.0.0;
+        let state = catalog.state();
+        let others = state.regions().map(|region| &region.name).filter(|name| **name != me.region);
+        let streams = self.guest.streams().iter().map(|row| row.name.clone()).collect();
+        Names { streams, other_regions: others.cloned().collect() }
+    }
+
+    fn sight(&self) -> Sight {
+        let of = self.guest.principal().map(ToString::to_string).unwrap_or_default();
+        Sight { of, revision: self.bus.0.0.catalog.state().revision() }
     }
 
     fn known(&self, name: &str) -> Option<Arc<StreamView>> {

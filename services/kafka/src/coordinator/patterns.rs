@@ -1,0 +1,156 @@
+//! Looks topics up by the patterns of members. Flows in: patterns, and the names that their clients may see. Flows out: those that match.
+//!
+//! There may be 100,000 streams, and every member asks each second. So names are gone through only after a change, once for all members that see
+//! the same, and by one thread of the node at a time. Must never tell a client what was found for one that sees more.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::modern::Matched;
+use crate::bus::{Caller, Names, Sight};
+use crate::topic::names;
+use crate::topic::pattern::{BadPattern, Pattern};
+
+/// The most topics that a pattern may match: each of them is looked at with each sign of life.
+const TOPICS: usize = 10_000;
+/// For so long what was found is taken, also if something has changed meanwhile.
+const GOOD_FOR: Duration = Duration::from_secs(2);
+/// So long it is kept. By then members have it themselves.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// What all of it may take.
+const BYTES: usize = 16 << 20;
+
+/// Who has asked, and for which pattern.
+type Key = (String, Arc<str>);
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Patterns {
+    found: Mutex<HashMap<Key, Found>>,
+    /// Whoever goes through names has it.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct Found {
+    matched: Matched,
+    at: Instant,
+    bytes: usize,
+}
+
+impl Patterns {
+    /// What a pattern matches of the topics that a client sees. `had`: what it has found for this member before, which is the answer if there is no
+    /// news, or no time to look for them now.
+    ///
+    /// # Errors
+    /// [`BadPattern`].
+    pub async fn find<C: Caller>(
+        &self,
+        caller: &C,
+        pattern: Arc<str>,
+        had: Option<Matched>,
+    ) -> Result<Matched, BadPattern> {
+        let Sight { of, revision } = caller.sight();
+        let key = (of, pattern);
+        let had = had.filter(|had| had.pattern == key.1);
+        let turn = match (self.kept(&key, revision), had) {
+            (_, Some(had)) if had.revision == revision => return Ok(had),
+            (Some(kept), Some(had)) if had.revision == kept.revision => return Ok(had),
+            (Some(kept), _) => return Ok(kept),
+            (None, Some(had)) => match self.turn.clone().try_lock_owned() {
+                Ok(turn) => turn,
+                Err(_) => return Ok(had),
+            },
+            (None, None) => self.turn.clone().lock_owned().await,
+        };
+        // Whoever had the turn may have looked for the same.
+        if let Some(kept) = self.kept(&key, revision) {
+            return Ok(kept);
+        }
+        let (caller, pattern) = (caller.clone(), key.1.clone());
+        // The turn goes with the work, which goes on also if the client hangs up.
+        let look =
+            move || (Pattern::new(&pattern).and_then(|pattern| matching(&pattern, &caller.names())), turn);
+        let (names, _turn) = tokio::task::spawn_blocking(look).await.map_err(|_| BadPattern::TooLarge)?;
+        let matched = Matched { pattern: key.1.clone(), revision, names: names? };
+        self.keep(key, matched.clone());
+        Ok(matched)
+    }
+
+    fn kept(&self, key: &Key, revision: u64) -> Option<Matched> {
+        let is_good = |found: &&Found| found.matched.revision == revision || found.at.elapsed() < GOOD_FOR;
+        self.found.lock().get(key).filter(is_good).map(|found| found.matched.clone())
+    }
+
+    fn keep(&self, key: Key, matched: Matched) {
+        /// What an entry takes besides its names. So there are not many, either.
+        const ENTRY: usize = 4 << 10;
+        let bytes = ENTRY + matched.bytes();
+        let mut all = self.found.lock();
+        all.retain(|_, found| found.at.elapsed() < KEPT_FOR);
+        if bytes + all.values().map(|found| found.bytes).sum::<usize>() > BYTES {
+            all.clear();
+        }
+        all.insert(key, Found { matched, at: Instant::now(), bytes });
+    }
+}
+
+fn matching(pattern: &Pattern, seen: &Names) -> Result<Arc<[Arc<str>]>, BadPattern> {
+    let mut found = BTreeSet::new();
+    for name in names::of(seen).filter(|name| pattern.matches(name)) {
+        found.insert(Arc::<str>::from(name));
+        if found.len() > TOPICS {
+            return Err(BadPattern::TooMany(TOPICS));
+        }
+    }
+    Ok(found.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{RegionName, StreamName};
+
+    use super::*;
+    use crate::fake::FakeBus;
+
+    fn names(matched: &Matched) -> Vec<&str> {
+        matched.names.iter().map(|name| &**name).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn names_are_gone_through_once_for_all_and_again_after_a_change() {
+        let (bus, patterns) = (FakeBus::default(), Patterns::default());
+        let caller = bus.caller();
+        let find = |had: Option<&Matched>| patterns.find(&caller, "(eu.)?o.*".into(), had.cloned());
+        bus.stream("orders", 1);
+        bus.stream("clicks", 1);
+        let first = find(None).await.unwrap();
+        assert_eq!(names(&first), ["eu.orders", "orders"]);
+        tokio::time::advance(GOOD_FOR).await;
+        assert!(Arc::ptr_eq(&find(None).await.unwrap().names, &first.names), "nothing has changed");
+
+        bus.stream("offers", 1);
+        let busy = patterns.turn.lock().await;
+        assert_eq!(find(Some(&first)).await.unwrap(), first, "a member does not wait for news");
+        drop(busy);
+        let second = find(Some(&first)).await.unwrap();
+        assert_eq!(names(&second), ["eu.offers", "eu.orders", "offers", "orders"]);
+
+        bus.stream("outbox", 1);
+        assert_eq!(find(Some(&second)).await.unwrap(), second, "it was looked just now");
+        let other = patterns.find(&caller, "c.*".into(), Some(second)).await.unwrap();
+        assert_eq!(names(&other), ["clicks"]);
+    }
+
+    #[test]
+    fn of_very_many_topics_a_pattern_matches_some_and_not_all() {
+        let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
+        let seen = Names { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
+        let found = |text| matching(&Pattern::new(text).unwrap(), &seen).map(|found| found.len());
+        assert_eq!(found(r".*-9999\d"), Ok(20));
+        assert_eq!(found(".*"), Err(BadPattern::TooMany(TOPICS)));
+    }
+}

@@ -1,0 +1,120 @@
+//! A pattern for names of topics, in RE2's syntax. Flows in: a client's text. Flows out: whether a name matches as a whole. Must never take more
+//! than one step for a byte of a name, whatever the pattern is: what would is refused.
+
+use regex_automata::dfa::dense::{Builder, Config, DFA};
+use regex_automata::dfa::{Automaton as _, StartKind};
+use regex_automata::nfa::thompson;
+use regex_automata::util::syntax;
+use regex_automata::{Anchored, Input, MatchKind};
+
+/// The longest one.
+const TEXT_BYTES: usize = 8 << 10;
+/// What its automaton may take, and each step on the way there. That bounds the time, too.
+const BYTES: usize = 2 << 20;
+
+/// Why topics are not looked up by a pattern.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BadPattern {
+    #[error(
+        "the pattern is not in RE2's syntax, or names classes of Unicode, which topics have no use for: {0}"
+    )]
+    Syntax(String),
+    #[error(
+        "the pattern is too large; shorten it, count less as in .{{20}}, or subscribe to the topics by their names"
+    )]
+    TooLarge,
+    #[error("the pattern matches more than {0} topics; narrow it")]
+    TooMany(usize),
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Pattern(DFA<Vec<u32>>);
+
+impl Pattern {
+    /// Reads one. A large one takes a tenth of a second.
+    ///
+    /// # Errors
+    /// [`BadPattern`].
+    pub fn new(text: &str) -> Result<Self, BadPattern> {
+        if text.len() > TEXT_BYTES {
+            return Err(BadPattern::TooLarge);
+        }
+        // Names are ASCII.
+        let syntax = syntax::Config::new().unicode(false).utf8(false);
+        let parsed = syntax::parse_with(&without_quotes(text), &syntax);
+        let parsed = parsed.map_err(|error| BadPattern::Syntax(error.to_string()))?;
+        let steps = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
+        let steps =
+            thompson::Compiler::new().configure(steps.nfa_size_limit(Some(BYTES))).build_from_hir(&parsed);
+        // Of all matches the longest is found, and so the whole name if it is one.
+        let config = Config::new().match_kind(MatchKind::All).start_kind(StartKind::Anchored);
+        let config = config.dfa_size_limit(Some(BYTES)).determinize_size_limit(Some(BYTES));
+        let built = steps.ok().and_then(|steps| Builder::new().configure(config).build_from_nfa(&steps).ok());
+        built.map(Self).ok_or(BadPattern::TooLarge)
+    }
+
+    /// Whether all of a name matches.
+    pub fn matches(&self, name: &str) -> bool {
+        let found = self.0.try_search_fwd(&Input::new(name).anchored(Anchored::Yes));
+        matches!(found, Ok(Some(end)) if end.offset() == name.len())
+    }
+}
+
+/// Writes `\Q…\E`, as Java's `Pattern.quote` makes it, in the way that the parser knows.
+fn without_quotes(text: &str) -> String {
+    let (mut plain, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some((before, escaped)) = rest.split_once('\\') {
+        plain.push_str(before);
+        if let Some(quoted) = escaped.strip_prefix('Q') {
+            let (quoted, behind) = quoted.split_once("\\E").unwrap_or((quoted, ""));
+            plain.extend(quoted.bytes().map(|byte| format!("\\x{byte:02x}")));
+            rest = behind;
+        } else {
+            let mut behind = escaped.chars();
+            plain.push('\\');
+            plain.extend(behind.next());
+            rest = behind.as_str();
+        }
+    }
+    plain + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_matches_as_a_whole() {
+        let names = ["orders", "orders-2", "eu.orders", "euXorders", "Orders"];
+        for (text, wanted) in [
+            ("orders", &["orders"][..]),
+            ("order", &[]),
+            ("orders|orders-2", &["orders", "orders-2"]),
+            ("orders.*?", &["orders", "orders-2"]),
+            (r"(.+\.)?orders", &["orders", "eu.orders"]),
+            (r"(^orders\-\d+$)|(^eu\..*)", &["orders-2", "eu.orders"]),
+            (r".*(?:(?:^eu\.)|(?:-2$)).*", &["orders-2", "eu.orders"]),
+            ("(?i)(?P<name>[[:alpha:]]{6})", &["orders", "Orders"]),
+            (r"\Qeu.\E\w+", &["eu.orders"]),
+            (r"eu\Q.orders", &["eu.orders"]),
+            (r"\\Q|orders", &["orders"]),
+        ] {
+            let pattern = Pattern::new(text).unwrap();
+            let found: Vec<&str> = names.into_iter().filter(|name| pattern.matches(name)).collect();
+            assert_eq!(found, wanted, "{text}");
+        }
+    }
+
+    #[test]
+    fn what_is_no_pattern_or_too_large_is_refused() {
+        for text in ["(", "a)|(b", "*", "(?!a).*", r"(a)\1", "a\\"] {
+            assert!(matches!(Pattern::new(text), Err(BadPattern::Syntax(_))), "{text}");
+        }
+        for text in [".*a.{40}", "((a{1000}){1000}){1000}", &"a".repeat(TEXT_BYTES + 1)] {
+            assert_eq!(Pattern::new(text).err(), Some(BadPattern::TooLarge), "{text}");
+        }
+        let many: Vec<String> = (0..100).map(|number| format!("shop-{number}.orders.created")).collect();
+        assert!(Pattern::new(&many.join("|")).unwrap().matches("shop-99.orders.created"));
+    }
+}

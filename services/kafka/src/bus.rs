@@ -50,6 +50,12 @@ pub trait Bus: Clone + Send + Sync + 'static {
 
 /// The bus on behalf of a client. Whatever it is asked, it looks whether the client may.
 pub trait Caller: Clone + Send + Sync + 'static {
+    /// Whether what the client was let in by counts still.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED: its key was revoked or has expired, or its account is gone.
+    fn check_known(&self) -> Result<(), ApiError>;
+
     /// What Kafka's clients know as a cluster: the nodes of this region.
     fn world(&self) -> World;
 

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use meridian_access::{Proof, Salt, Signature, Verifiers};
@@ -47,6 +48,7 @@ pub(crate) struct FakeBus(Arc<State>);
 struct State {
     /// Whoever does not show it is not let in. None: everybody is.
     key: Option<String>,
+    is_revoked: AtomicBool,
     world: Mutex<Everything>,
     grown: Notify,
 }
@@ -72,6 +74,11 @@ impl FakeBus {
     /// One that lets clients in by this key alone.
     pub fn with_key(key: &str) -> Self {
         Self(Arc::new(State { key: Some(key.to_owned()), ..State::default() }))
+    }
+
+    /// Has the key count no more for those who were let in by it.
+    pub fn revoke(&self) {
+        self.0.is_revoked.store(true, Ordering::Relaxed);
     }
 
     /// The bus on behalf of a client that was let in.
@@ -176,6 +183,11 @@ impl Bus for FakeBus {
 pub(crate) struct FakeCaller(Arc<State>);
 
 impl Caller for FakeCaller {
+    fn check_known(&self) -> Result<(), ApiError> {
+        let is_revoked = self.0.is_revoked.load(Ordering::Relaxed);
+        if is_revoked { Err(ApiError::new(Reason::Unauthenticated, "the key was revoked")) } else { Ok(()) }
+    }
+
     fn tenant(&self) -> Result<TenantName, ApiError> {
         Ok(TenantName::default())
     }

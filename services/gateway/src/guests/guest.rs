@@ -188,6 +188,14 @@ impl Guest {
         })
     }
 
+    /// Whether what the client was let in by counts still.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED: why not.
+    pub fn check_known(&self) -> Result<(), ApiError> {
+        self.0.looks.begin().map(drop).map_err(|error| self.0.looks.refused(error))
+    }
+
     /// Who the client is; none: it was not asked.
     pub fn principal(&self) -> Option<&PrincipalName> {
         self.0.looks.gateway.principal()

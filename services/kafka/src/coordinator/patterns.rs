@@ -70,13 +70,16 @@ impl Patterns {
         if let Some(kept) = self.kept(&key, revision) {
             return Ok(kept);
         }
-        let (caller, pattern) = (caller.clone(), key.1.clone());
+        let (asker, pattern) = (caller.clone(), key.1.clone());
         // The turn goes with the work, which goes on also if the client hangs up.
         let look =
-            move || (Pattern::new(&pattern).and_then(|pattern| matching(&pattern, &caller.names())), turn);
+            move || (Pattern::new(&pattern).and_then(|pattern| matching(&pattern, &asker.names())), turn);
         let (names, _turn) = tokio::task::spawn_blocking(look).await.map_err(|_| BadPattern::TooLarge)?;
         let matched = Matched { pattern: key.1.clone(), revision, names: names? };
-        self.keep(key, matched.clone());
+        // One whose key has just expired has seen nothing, and others of its name do.
+        if caller.check_known().is_ok() {
+            self.keep(key, matched.clone());
+        }
         Ok(matched)
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use super::Settings;
 use super::trouble::Log;
-use crate::bus::{Bus, Peer, Shown};
+use crate::bus::{Bus, Caller as _, Peer, Shown};
 use crate::coordinator::Groups;
 use crate::session::Session;
 
@@ -87,10 +87,11 @@ impl<B: Bus> Door<B> {
     /// The place of a request. A client that has not shown a key is let in now, if its certificate does or none is needed.
     ///
     /// # Errors
-    /// It has to show a key first.
+    /// It has to show a key first, or what it has shown counts no more. Then it comes again, and is told why as it signs in.
     pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
         let mut session = self.session.lock();
         if let Some(known) = &*session {
+            known.caller().check_known()?;
             return Ok(known.next(client_id));
         }
         let first = self.first(self.listener.bus.sign_in(&self.peer, Shown::Nothing)?);

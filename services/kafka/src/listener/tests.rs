@@ -221,6 +221,17 @@ async fn who_shows_no_key_or_a_wrong_one_is_not_let_in() {
 }
 
 #[tokio::test]
+async fn a_key_that_is_revoked_ends_its_connections() {
+    let bus = FakeBus::with_key("mk_1");
+    let mut client = Client::of(&bus);
+    client.choose("PLAIN", 1).await;
+    client.show(b"\0app\0mk_1").await;
+    assert!(client.is_in().await);
+    bus.revoke();
+    assert!(!client.is_in().await);
+}
+
+#[tokio::test]
 async fn a_length_that_lies_closes_the_connection_before_anything_is_kept() {
     for (key, length) in
         [(ApiKey::Produce, 2_000_000), (ApiKey::Metadata, 5_000_000), (ApiKey::Metadata, u32::MAX)]

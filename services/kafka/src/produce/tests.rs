@@ -92,6 +92,10 @@ impl Caller for Slow {
         }
     }
 
+    fn check_known(&self) -> Result<(), ApiError> {
+        self.bus.check_known()
+    }
+
     fn world(&self) -> World {
         self.bus.world()
     }

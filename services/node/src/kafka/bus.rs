@@ -77,6 +77,10 @@ impl NodeCaller {
 }
 
 impl Caller for NodeCaller {
+    fn check_known(&self) -> Result<(), ApiError> {
+        self.guest.check_known()
+    }
+
     fn tenant(&self) -> Result<TenantName, ApiError> {
         self.guest.tenant()
     }

@@ -185,6 +185,10 @@ impl ServerTls {
 /// Says something in plain text that the other side is likely to show: HTTP/2 where it speaks that, HTTP/1.1 otherwise. A client of TLS
 /// can read neither, and says so.
 fn plain_answer(first: &[u8], text: &str) -> Vec<u8> {
+    // Kafka's clients begin so. They would take "HTTP" for a length, and Java's run out of memory at it.
+    if first.starts_with(&[0]) {
+        return Vec::new();
+    }
     if !first.starts_with(b"PRI ") {
         let length = text.len() + 1;
         return format!(

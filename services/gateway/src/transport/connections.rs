@@ -4,8 +4,8 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ struct State {
     refused_at: Option<usize>,
     remote: Option<SocketAddr>,
     is_encrypted: bool,
+    first_byte: OnceLock<u8>,
     certificate: Option<PeerCertificate>,
     /// Streams that are still open on it are to end.
     is_too_old: AtomicBool,
@@ -69,6 +70,11 @@ impl Connection {
     /// The certificate that the client has shown. While the connection lives it is valid.
     pub(crate) fn certificate(&self) -> Option<&PeerCertificate> {
         self.0.certificate.as_ref()
+    }
+
+    /// What the client has begun with, behind TLS.
+    pub(crate) fn first_byte(&self) -> Option<u8> {
+        self.0.first_byte.get().copied()
     }
 
     /// Has streams that are open on it end.
@@ -304,6 +310,7 @@ impl AsyncRead for ClientStream {
         let came = buffer.filled().len() - before;
         if came > 0 {
             self.came += came;
+            self.connection.0.first_byte.get_or_init(|| buffer.filled()[before]);
             self.connection.0.came.store(true, Ordering::Relaxed);
             if !is_refused {
                 self.ends = None;

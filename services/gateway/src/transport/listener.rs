@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use tower::Service;
 
 use crate::transport::connections::{Connection, NewConnection};
 use crate::transport::exchange::exchange;
+use crate::transport::misdirected::Misdirected;
 
 /// A connection that is idle for so long is pinged,
 const ASK_AFTER: Duration = Duration::from_secs(15);
@@ -41,18 +43,21 @@ pub struct HttpLimits {
     pub age: Duration,
 }
 
-/// Serves connections until it is told to close; then until all open requests are answered.
+/// Serves connections until it is told to close; then until all open requests are answered. `kafka_port`: where clients of Kafka should
+/// have gone, if anywhere.
 pub async fn serve<S>(
     incoming: impl Stream<Item = io::Result<NewConnection>>,
     tls: ServerTls,
     service: S,
     limits: HttpLimits,
+    kafka_port: Option<u16>,
     close: CancellationToken,
 ) where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     S: Clone + Send + 'static,
     S::Future: Send,
 {
+    let misdirected = Arc::new(Misdirected::new(kafka_port));
     let mut connections = JoinSet::new();
     {
         // The listener is dropped before open requests are waited for, so that new clients are refused at once.
@@ -64,7 +69,7 @@ pub async fn serve<S>(
                 accepted = incoming.next() => match accepted {
                     Some(Ok(new)) => {
                         let (tls, service, close) = (tls.clone(), service.clone(), close.clone());
-                        connections.spawn(serve_connection(new, tls, service, limits, close));
+                        connections.spawn(serve_connection(new, tls, service, limits, misdirected.clone(), close));
                     }
                     Some(Err(error)) => tracing::debug!(%error, "a connection was not accepted"),
                     None => break,
@@ -80,6 +85,7 @@ async fn serve_connection<S>(
     tls: ServerTls,
     service: S,
     limits: HttpLimits,
+    misdirected: Arc<Misdirected>,
     close: CancellationToken,
 ) where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
@@ -105,7 +111,12 @@ async fn serve_connection<S>(
     };
     let mut http = match greeted {
         Ok(http) => http,
-        Err(error) => return tracing::debug!(%error, "a client does not speak HTTP/2"),
+        Err(error) => {
+            if let Some(advice) = misdirected.advice(&connection) {
+                tracing::warn!("{advice}");
+            }
+            return tracing::debug!(%error, "a client does not speak HTTP/2");
+        }
     };
     let Some(pings) = http.ping_pong() else { return };
     let no_more_calls = close.child_token();

@@ -76,7 +76,7 @@ impl World {
         let address = listener.local_addr().unwrap();
         let close = CancellationToken::new();
         let incoming = accept(listener, "client", ConnectionPlaces::new(10), Default::default());
-        let served = tokio::spawn(serve(incoming, tls, Answers(answer), LIMITS, close.clone()));
+        let served = tokio::spawn(serve(incoming, tls, Answers(answer), LIMITS, None, close.clone()));
         // It says nothing, and holds up nobody.
         let _silent = TcpStream::connect(address).await.unwrap();
         let stream = greet(TcpStream::connect(address).await.unwrap()).await;

@@ -9,6 +9,7 @@ pub(crate) mod connections;
 pub(crate) mod exchange;
 pub(crate) mod listener;
 pub(crate) mod metering;
+mod misdirected;
 pub(crate) mod receive_buffer;
 pub(crate) mod request_body;
 pub(crate) mod request_messages;

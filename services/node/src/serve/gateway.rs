@@ -117,7 +117,9 @@ impl Clients {
             kafka::serve(node, listeners.kafka, (&gateway, routes.clone()), places.clone(), close.clone());
         let incoming = accept(listeners.client, "client", places, node.metrics.clone());
         let browsers = BrowserCalls::new(&gateway, routes.clone());
-        let serving = serve_clients(incoming, tls, gateway.metering().layer(routes), http, close.clone());
+        let (services, kafka_port) =
+            (gateway.metering().layer(routes), node.config.listen.kafka.map(|at| at.port()));
+        let serving = serve_clients(incoming, tls, services, http, kafka_port, close.clone());
         let server = tokio::spawn(async {
             serving.await;
             Ok(())

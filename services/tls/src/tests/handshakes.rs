@@ -145,7 +145,9 @@ async fn plain_text_on_a_tls_port_is_answered_in_plain_text() {
     assert_eq!(heard[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS");
     assert_eq!(heard[12], 7, "GOAWAY");
     assert_says(&String::from_utf8_lossy(&heard), &["plain text on a TLS port"]);
-    assert_eq!(server.status().refused, 2);
+    let of_kafka = answer(&server, b"\0\0\0\x0a\0\x12\0\0").await;
+    assert_eq!(of_kafka, (Err(TlsError::PlainText), Vec::new()));
+    assert_eq!(server.status().refused, 3);
     let (gone, _) = answer(&server, b"").await;
     assert!(matches!(gone, Err(TlsError::TooSlow { .. })), "{gone:?}");
 }

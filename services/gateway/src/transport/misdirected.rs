@@ -1,0 +1,82 @@
+//! Clients of Kafka that come to the client listener. Their protocol has no room to tell them, so the node's log says which port they want.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::transport::connections::Connection;
+
+/// How long it is not said again. They connect anew at once.
+const SAY_AGAIN: Duration = Duration::from_secs(60);
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Misdirected {
+    /// None: this node takes no such clients.
+    kafka_port: Option<u16>,
+    said: Mutex<Option<Instant>>,
+}
+
+impl Misdirected {
+    /// Before any has come.
+    pub fn new(kafka_port: Option<u16>) -> Self {
+        Self { kafka_port, said: Mutex::default() }
+    }
+
+    /// What is to be logged of a connection on which HTTP/2 is not spoken; none: it is no client of Kafka, or that is no news.
+    pub fn advice(&self, connection: &Connection) -> Option<String> {
+        let mut said = self.said.lock();
+        // Kafka's requests begin with their length in four bytes, and the first one is short.
+        if connection.first_byte() != Some(0) || said.is_some_and(|at| at.elapsed() < SAY_AGAIN) {
+            return None;
+        }
+        *said = Some(Instant::now());
+        let (from, remedy) = (
+            connection.remote_address()?,
+            match self.kafka_port {
+                Some(port) => format!("give it port {port}"),
+                None => "set listen.kafka, and give it that port".to_owned(),
+            },
+        );
+        Some(format!("a client at {from} speaks Kafka's protocol to the port for gRPC; {remedy}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::StreamExt as _;
+    use meridian_tls::{Audience, ServerTls};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::transport::connections::{ConnectionPlaces, accept};
+
+    async fn that_begins(with: &[u8]) -> Connection {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(with).await.unwrap();
+        let mut incoming = std::pin::pin!(accept(listener, "test", ConnectionPlaces::new(1), Arc::default()));
+        let new = incoming.next().await.unwrap().unwrap();
+        let mut stream = new.greet(&ServerTls::off(Audience::Clients)).await.unwrap();
+        stream.read_u16().await.unwrap();
+        stream.connection().clone()
+    }
+
+    #[tokio::test]
+    async fn the_log_says_once_a_minute_which_port_a_client_of_kafka_wants() {
+        let (kafka, http) =
+            (that_begins(b"\0\0\0\x0a\0\x12\0\0").await, that_begins(b"GET / HTTP/1.1").await);
+        let misdirected = Misdirected::new(Some(9092));
+        assert_eq!(misdirected.advice(&http), None);
+        assert!(misdirected.advice(&kafka).unwrap().ends_with("give it port 9092"));
+        assert_eq!(misdirected.advice(&kafka), None);
+        tokio::time::pause();
+        tokio::time::advance(SAY_AGAIN).await;
+        assert!(misdirected.advice(&kafka).is_some());
+        assert!(Misdirected::new(None).advice(&kafka).unwrap().contains("set listen.kafka"));
+    }
+}

@@ -110,7 +110,8 @@ pub struct NodeSection {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(example = "http://10.0.0.4:7401")]
     pub advertise_client: Option<String>,
-    /// What clients of Kafka dial, as `host:port`. Unless set, the host at which other clients do, and the port of `listen.kafka`.
+    /// What clients of Kafka dial, as `host:port`. Unless set, the host at which other clients do, and the port of `listen.kafka`;
+    /// or `listen.kafka` itself, where that is on another address of the machine than `listen.client`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "Option<String>", example = "10.0.0.4:9092")]
     pub advertise_kafka: Option<HostPort>,
@@ -564,8 +565,12 @@ impl NodeConfig {
         }
         // Some clients try ::1 first where it says localhost.
         let host = meridian_wire::endpoint(&self.own_addresses().1).ok().filter(|host| host != "localhost");
-        let is_on_all = listener.ip().is_unspecified();
-        let local = || if is_on_all { "127.0.0.1".to_owned() } else { listener.ip().to_string() };
+        let (own, others) = (listener.ip(), self.listen.client.ip());
+        let is_on_all = own.is_unspecified();
+        // The host of other clients leads to where their listener is, and this one may be on another network.
+        let is_there_too = is_on_all || own == others || others.is_unspecified() && !own.is_loopback();
+        let host = host.filter(|_| is_there_too);
+        let local = || if is_on_all { "127.0.0.1".to_owned() } else { own.to_string() };
         Some(HostPort { host: host.unwrap_or_else(local), port: listener.port() })
     }
 

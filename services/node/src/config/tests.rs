@@ -372,6 +372,16 @@ fn clients_of_kafka_are_told_where_the_node_is() {
     let far = parse(&far.replace("[listen]", &format!("[listen]\n{local}"))).unwrap();
     assert_eq!(far.kafka_address().map(String::from).as_deref(), Some("eu-1.example:9092"));
     assert_eq!(parse(&far.to_toml().unwrap()).unwrap(), far);
+    for (client, kafka, host) in [
+        ("10.0.0.1:7402", "0.0.0.0:9092", "eu-1.example"),
+        ("0.0.0.0:7402", "10.0.0.1:9092", "eu-1.example"),
+        ("10.0.0.1:7402", "192.168.0.1:9092", "192.168.0.1"),
+        ("0.0.0.0:7402", "[::1]:9092", "::1"),
+    ] {
+        let mut config = far.clone();
+        (config.listen.client, config.listen.kafka) = (client.parse().unwrap(), kafka.parse().ok());
+        assert_eq!(config.kafka_address().unwrap().host, host, "{client} {kafka}");
+    }
     for (listen, node, key) in [
         ("", "advertise_kafka = \"eu-1:9092\"", "node.advertise_kafka: "),
         (local, "advertise_kafka = \"http://eu-1:9092\"", "advertise_kafka = "),

@@ -113,8 +113,7 @@ impl Clients {
         let tls = node.tls.client.clone();
         let http = HttpLimits { window, frame: CLIENT_FRAME, requests: CLIENT_REQUESTS, age };
         let places = ConnectionPlaces::new(limits.connections);
-        let kafka =
-            kafka::serve(node, listeners.kafka, (&gateway, routes.clone()), places.clone(), close.clone());
+        let kafka = kafka::serve(node, listeners.kafka, (&gateway, routes.clone()), &places, close.clone());
         let incoming = accept(listeners.client, "client", places, node.metrics.clone());
         let browsers = BrowserCalls::new(&gateway, routes.clone());
         let (services, kafka_port) =

@@ -23,17 +23,17 @@ const IDLE: Duration = Duration::from_secs(600);
 /// Serves clients of Kafka until `close`.
 pub(super) fn serve(
     node: &Node,
-    listener: Option<TcpListener>,
+    listeners: Vec<TcpListener>,
     (gateway, routes): (&Gateway, Routes),
-    places: ConnectionPlaces,
+    places: &ConnectionPlaces,
     close: CancellationToken,
 ) -> JoinHandle<Result<(), Infallible>> {
-    let Some(listener) = listener else {
+    if listeners.is_empty() {
         return tokio::spawn(async move {
             close.cancelled().await;
             Ok(())
         });
-    };
+    }
     let bus = NodeBus::new(Parts {
         me: node.me.clone(),
         catalog: node.catalog.clone(),
@@ -46,7 +46,8 @@ pub(super) fn serve(
         idle: IDLE,
         client_port: node.config.listen.client.port(),
     };
-    let incoming = accept(listener, "kafka", places, node.metrics.clone());
+    let at = |listener| accept(listener, "kafka", places.clone(), node.metrics.clone()).boxed();
+    let incoming = futures::stream::select_all(listeners.into_iter().map(at));
     let incoming = arrivals(incoming, node.tls.client.clone()).map(|arrival| async move {
         let Arrival { stream, from, certificate } = arrival.await?;
         Some((stream, Peer { address: from, certificate }))

@@ -1,7 +1,7 @@
 //! The node's addresses: taken before anything else starts, so that a node which cannot be reached does nothing.
 
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use tokio::net::TcpListener;
@@ -26,8 +26,8 @@ pub(super) struct Listeners {
 /// Those at which clients come.
 pub(super) struct ForClients {
     pub client: TcpListener,
-    /// None: clients of Kafka are not listened for.
-    pub kafka: Option<TcpListener>,
+    /// Empty: clients of Kafka are not listened for.
+    pub kafka: Vec<TcpListener>,
 }
 
 impl Listeners {
@@ -40,12 +40,27 @@ impl Listeners {
         let peer = listen("peer", config.listen.peer).await?;
         widen_sending(&peer, config.limits.link_credit());
         let admin = listen("admin", config.listen.admin).await?;
-        let kafka = match config.listen.kafka {
-            Some(address) => Some(listen("kafka", address).await?),
-            None => None,
-        };
+        let mut kafka = Vec::new();
+        if let Some(address) = config.listen.kafka {
+            kafka.push(listen("kafka", address).await?);
+            kafka.extend(other_localhost(address).await);
+        }
         Ok(Self { clients: ForClients { client, kafka }, peer, admin })
     }
+}
+
+/// The same port of ::1, for a listener that is reached at 127.0.0.1: some clients of Kafka take `localhost` for the first alone.
+async fn other_localhost(address: SocketAddr) -> Option<TcpListener> {
+    if ![Ipv4Addr::LOCALHOST, Ipv4Addr::UNSPECIFIED].iter().any(|ip| address.ip() == *ip) {
+        return None;
+    }
+    let other = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
+    let bound = TcpListener::bind(other).await;
+    // Any other error: this machine has no IPv6, and its clients try none.
+    if bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+        tracing::warn!(%other, "another program listens there, and may get clients of Kafka that dial localhost; give them 127.0.0.1");
+    }
+    bound.ok()
 }
 
 /// An address may come late, as when a machine boots.

@@ -49,7 +49,7 @@ pub enum BatchError {
     #[error("batch claims log append time; a producer sets the time of creation")]
     LogAppendTime,
     /// Part of a transaction.
-    #[error("batch is transactional; transactions are not supported: produce without a transactional id")]
+    #[error("batch is transactional; transactions are for Kafka's clients, at the Kafka listener")]
     Transactional,
     /// A transaction marker.
     #[error("batch is a control batch; only events can be published")]

@@ -44,8 +44,20 @@ pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> 
 /// # Errors
 /// As [`validate`], but for that.
 pub fn accept(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
+    accept_as(batch, limits, false)
+}
+
+/// The same of a batch that may be part of a transaction.
+///
+/// # Errors
+/// As [`accept`].
+pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
+    accept_as(batch, limits, true)
+}
+
+fn accept_as(batch: Bytes, limits: &Limits, in_transaction: bool) -> Result<(Bytes, BatchInfo), BatchError> {
     let view = BatchView::new(&batch)?;
-    let (info, _) = walk(&view, limits)?;
+    let (info, _) = walk(&view, limits, in_transaction)?;
     // It was found to be a time.
     let latest = info.max_timestamp.0 as i64;
     if view.max_timestamp() == latest {
@@ -63,14 +75,18 @@ pub(crate) fn open<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
-    let (info, records) = walk(view, limits)?;
+    let (info, records) = walk(view, limits, false)?;
     let (stored, computed) = (view.max_timestamp(), info.max_timestamp.0 as i64);
     if stored == computed { Ok((info, records)) } else { Err(BatchError::MaxTimestamp { stored, computed }) }
 }
 
 /// All but the maxTimestamp.
-fn walk<'a>(view: &BatchView<'a>, limits: &Limits) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
-    let checked = view.check(limits)?;
+fn walk<'a>(
+    view: &BatchView<'a>,
+    limits: &Limits,
+    in_transaction: bool,
+) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
+    let checked = view.check(limits, in_transaction)?;
     let producer = producer(view)?;
     let records = match checked.codec {
         Codec::None if view.records().len() > limits.uncompressed_bytes => {
@@ -101,7 +117,7 @@ fn producer(view: &BatchView<'_>) -> Result<Option<Producer>, BatchError> {
     let (id, epoch, sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
     match (id.0, epoch.0, Sequence::new(sequence)) {
         // As in Kafka's broker, whatever else is said: clients write epoch 0, or count their events all the same.
-        (-1, ..) => Ok(None),
+        (-1, ..) if !view.is_transactional() => Ok(None),
         (0.., 0.., Some(sequence)) => Ok(Some(Producer { id, epoch, sequence })),
         _ => Err(BatchError::Producer { id: id.0, epoch: epoch.0, sequence }),
     }

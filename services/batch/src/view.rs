@@ -133,8 +133,8 @@ impl<'a> BatchView<'a> {
         &self.bytes[HEADER_BYTES..]
     }
 
-    /// Checks all that can be checked before the records are decompressed.
-    pub(crate) fn check(&self, limits: &Limits) -> Result<Checked, BatchError> {
+    /// Checks all that can be checked before the records are decompressed. `in_transaction`: it may be part of one.
+    pub(crate) fn check(&self, limits: &Limits, in_transaction: bool) -> Result<Checked, BatchError> {
         if self.bytes.len() > limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
         }
@@ -142,7 +142,7 @@ impl<'a> BatchView<'a> {
         if stored != computed {
             return Err(BatchError::Crc { stored, computed });
         }
-        let codec = self.check_attributes()?;
+        let codec = self.check_attributes(in_transaction)?;
         let count = self.records_count();
         let events = u32::try_from(count).ok().filter(|n| *n > 0).ok_or(BatchError::Empty(count))?;
         if events as usize > limits.events {
@@ -162,17 +162,17 @@ impl<'a> BatchView<'a> {
         Ok(Checked { codec, events })
     }
 
-    fn check_attributes(&self) -> Result<Codec, BatchError> {
+    fn check_attributes(&self, in_transaction: bool) -> Result<Codec, BatchError> {
         if self.is_control() {
             return Err(BatchError::Control);
         }
-        if self.is_transactional() {
+        if self.is_transactional() && !in_transaction {
             return Err(BatchError::Transactional);
         }
         if self.is_log_append_time() {
             return Err(BatchError::LogAppendTime);
         }
-        let unknown = self.attributes() & !layout::CODEC_MASK;
+        let unknown = self.attributes() & !(layout::CODEC_MASK | layout::TRANSACTIONAL);
         if unknown != 0 {
             return Err(BatchError::UnknownAttributes(unknown));
         }

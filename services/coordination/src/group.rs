@@ -347,8 +347,18 @@ impl Group {
                 lost.push(partition);
             }
         }
+        (lost, self.move_to(commit, |partition| kept.contains(&partition), now))
+    }
+
+    /// Keeps positions of these partitions, whoever has them. Those that have changed.
+    pub fn move_to(
+        &mut self,
+        commit: Commit<'_>,
+        is_kept: impl Fn(Partition) -> bool,
+        now: Timestamp,
+    ) -> Vec<Partition> {
         let mut changed = BTreeSet::new();
-        for (lane, next) in commit.cursor.lanes().filter(|(lane, _)| kept.contains(&lane.partition)) {
+        for (lane, next) in commit.cursor.lanes().filter(|(lane, _)| is_kept(lane.partition)) {
             let Lane { partition, origin, .. } = lane;
             let positions = self.positions.entry(partition).or_default();
             positions.committed = now;
@@ -371,7 +381,7 @@ impl Group {
                 changed.insert(partition);
             }
         }
-        (lost, changed.into_iter().collect())
+        changed.into_iter().collect()
     }
 
     /// Each committed position.

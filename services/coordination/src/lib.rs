@@ -12,3 +12,4 @@ pub mod group;
 pub mod queue;
 pub mod queue_settings;
 pub mod stored;
+pub mod transactions;

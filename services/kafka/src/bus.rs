@@ -10,7 +10,7 @@ use meridian_access::{Proof, Signature};
 use meridian_types::{
     Lane, NodeId, Offset, Origin, Partition, RegionName, StreamId, StreamName, TenantName, Timestamp,
 };
-use meridian_wire::{ApiError, Message};
+use meridian_wire::{ApiError, Message, v1};
 
 /// The other end of a connection.
 #[derive(Clone, Debug)]
@@ -93,6 +93,15 @@ pub trait Caller: Clone + Send + Sync + 'static {
 
     /// Publishes a batch. Those of one partition keep the order in which the futures were polled first.
     fn publish(&self, batch: Publish) -> impl Future<Output = Result<Published, ApiError>> + Send;
+
+    /// Whether the client may publish to a stream.
+    fn may_publish(&self, stream: StreamId) -> bool;
+
+    /// Asks whoever decides on the transactions of the client's tenant.
+    fn transact(
+        &self,
+        request: v1::TransactionRequest,
+    ) -> impl Future<Output = Result<v1::TransactionResponse, ApiError>> + Send;
 
     /// Where this region's copies of a stream's lanes begin and end. With a time: and the first offset from then on.
     fn extents(
@@ -212,6 +221,8 @@ pub struct Extent {
     pub start: Offset,
     /// The one behind the last.
     pub end: Offset,
+    /// Where the oldest open transaction begins, or the end.
+    pub stable: Offset,
     /// The first offset from the time on that was asked for; none: nothing is as late as that.
     pub at: Option<Offset>,
 }
@@ -225,6 +236,8 @@ pub struct Wanted {
     pub from: Offset,
     /// About so many bytes; the first batch comes also if it is larger. 0: no batch, only where the lane begins and ends.
     pub bytes: usize,
+    /// No batch from where a transaction is open.
+    pub only_stable: bool,
 }
 
 /// What is there of it.
@@ -236,6 +249,10 @@ pub struct Given {
     pub start: Offset,
     /// The one behind the last.
     pub end: Offset,
+    /// Where the oldest open transaction begins, or the end.
+    pub stable: Offset,
+    /// Where those of the batches begin whose transactions were not committed.
+    pub aborted: Vec<Offset>,
     /// The memory is the bus's until this is dropped.
     pub held: Box<dyn Any + Send + Sync>,
 }

@@ -8,7 +8,7 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 use crate::bus::Caller;
 use crate::messages::{Garbled, framed, garbled, read};
 use crate::session::Session;
-use crate::{fetch, groups, produce, produce_request, topics};
+use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header was read.
 #[derive(Debug)]
@@ -113,6 +113,12 @@ macro_rules! handlers {
 handlers! {
     Fetch => fetch::fetch,
     InitProducerId => produce::init_producer_id,
+    AddPartitionsToTxn => transactions::add_partitions,
+    AddOffsetsToTxn => transactions::add_offsets,
+    TxnOffsetCommit => groups::txn_offset_commit,
+    EndTxn => transactions::end,
+    ListTransactions => transactions::list_transactions,
+    DescribeTransactions => transactions::describe_transactions,
     Metadata => topics::metadata::metadata,
     DescribeCluster => topics::metadata::describe_cluster,
     DescribeTopicPartitions => topics::metadata::describe_topic_partitions,

@@ -12,7 +12,7 @@ use meridian_types::{
     Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId, StreamName,
     TenantName, Timestamp,
 };
-use meridian_wire::{ApiError, Message, Reason};
+use meridian_wire::{ApiError, Message, Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -27,6 +27,9 @@ pub(crate) const HERE: Origin = Origin::first(RegionId(1));
 pub(crate) const ELSEWHERE: Origin = Origin::first(RegionId(2));
 /// The node that answers.
 pub(crate) const ME: NodeId = NodeId(1);
+
+/// What [`FakeBus::on`] is given in place of a path, to say what becomes of transactions. Otherwise there are none.
+pub(crate) const TRANSACT: &str = "transact";
 
 type Answer = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
@@ -240,6 +243,15 @@ impl Caller for FakeCaller {
         Ok(Published { first })
     }
 
+    fn may_publish(&self, _: StreamId) -> bool {
+        true
+    }
+
+    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+        let is_answered = self.0.world.lock().answers.contains_key(TRANSACT);
+        if is_answered { self.call(TRANSACT, request).await } else { Ok(v1::TransactionResponse::default()) }
+    }
+
     async fn extents(
         &self,
         stream: &Arc<StreamView>,
@@ -253,7 +265,13 @@ impl Caller for FakeCaller {
                     log.batches.iter().flat_map(|(_, batch)| decode(batch.clone(), &Limits::DEFAULT));
                 let mut kept = records.flatten().filter(|record| record.offset >= log.start);
                 let at = since.and_then(|since| kept.find(|record| record.event.timestamp >= since));
-                Extent { lane: *lane, start: log.start, end: log.end, at: at.map(|record| record.offset) }
+                Extent {
+                    lane: *lane,
+                    start: log.start,
+                    end: log.end,
+                    stable: log.end,
+                    at: at.map(|record| record.offset),
+                }
             })
             .collect();
         extents.sort_by_key(|extent| extent.lane);
@@ -276,7 +294,14 @@ impl Caller for FakeCaller {
                 left = left.saturating_sub(batch.len());
                 batches.push(batch.clone());
             }
-            Ok(Given { batches, start: log.start, end: log.end, held: Box::new(()) })
+            Ok(Given {
+                batches,
+                start: log.start,
+                end: log.end,
+                stable: log.end,
+                aborted: Vec::new(),
+                held: Box::new(()),
+            })
         };
         wanted.into_iter().map(read).collect()
     }
@@ -312,7 +337,7 @@ mod tests {
         let bus = FakeBus::default();
         let (caller, stream) = (bus.caller(), bus.stream("orders", 1));
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: HERE };
-        let wanted = |from| Wanted { lane, from: Offset(from), bytes: 1 };
+        let wanted = |from| Wanted { lane, from: Offset(from), bytes: 1, only_stable: false };
         let publish = |values: &[&str]| {
             let within = std::time::Duration::ZERO;
             caller.publish(Publish {
@@ -331,7 +356,10 @@ mod tests {
         assert_eq!(given, [1, 0]);
         bus.trim(lane, Offset(1));
         let extents = caller.extents(&stream, Some(Timestamp(2))).await.unwrap();
-        assert_eq!(extents[0], Extent { lane, start: Offset(1), end: Offset(3), at: Some(Offset(1)) });
+        assert_eq!(
+            extents[0],
+            Extent { lane, start: Offset(1), end: Offset(3), stable: Offset(3), at: Some(Offset(1)) }
+        );
     }
 
     #[tokio::test]

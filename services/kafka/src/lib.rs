@@ -17,6 +17,7 @@ mod refusals;
 mod session;
 mod topic;
 mod topics;
+mod transactions;
 mod versions;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The one table of requests and their versions that are offered. A client uses nothing else, so what is not answered in full is not here.
 //!
-//! The oldest versions are those that Kafka 4 has kept. Versions that only add transactions, share groups or what brokers say among themselves
+//! The oldest versions are those that Kafka 4 has kept. Versions that only add what brokers say among themselves, or the newer way of transactions,
 //! are left out.
 
 use std::ops::RangeInclusive;
@@ -31,6 +31,10 @@ const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::DeleteRecords, 0..=2),
     (ApiKey::InitProducerId, 0..=4),
     (ApiKey::OffsetForLeaderEpoch, 2..=4),
+    (ApiKey::AddPartitionsToTxn, 0..=3),
+    (ApiKey::AddOffsetsToTxn, 0..=3),
+    (ApiKey::EndTxn, 0..=3),
+    (ApiKey::TxnOffsetCommit, 0..=3),
     (ApiKey::DescribeAcls, 1..=3),
     (ApiKey::CreateAcls, 1..=3),
     (ApiKey::DeleteAcls, 1..=3),
@@ -42,6 +46,8 @@ const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::IncrementalAlterConfigs, 0..=1),
     (ApiKey::OffsetDelete, 0..=0),
     (ApiKey::DescribeCluster, 0..=1),
+    (ApiKey::DescribeTransactions, 0..=0),
+    (ApiKey::ListTransactions, 0..=1),
     (ApiKey::ConsumerGroupHeartbeat, 0..=1),
     (ApiKey::ConsumerGroupDescribe, 0..=1),
     (ApiKey::DescribeTopicPartitions, 0..=0),
@@ -79,6 +85,9 @@ mod tests {
     #[test]
     fn nothing_but_what_is_offered_is_found() {
         assert_eq!(find(ApiKey::Fetch as i16, 4), Some(ApiKey::Fetch));
-        assert_eq!([find(ApiKey::Fetch as i16, 3), find(ApiKey::EndTxn as i16, 0), find(-1, 0)], [None; 3]);
+        assert_eq!(
+            [find(ApiKey::Fetch as i16, 3), find(ApiKey::WriteTxnMarkers as i16, 0), find(-1, 0)],
+            [None; 3]
+        );
     }
 }

@@ -127,10 +127,11 @@ impl Part {
     fn add(&mut self, frame: &Frame) {
         if self.range.of_batches {
             self.hasher.update(&frame.header.hlc.0.to_le_bytes());
+            // As readers get it, who hold this against what they have.
+            self.hasher.update(&meridian_batch::outside_transaction(frame.payload.clone()));
         } else {
-            self.hasher.update(&frame.header.encode());
+            self.hasher.update(&frame.header.encode()).update(&frame.payload);
         }
-        self.hasher.update(&frame.payload);
         self.digest.events += u64::from(frame.header.events);
         self.digest.frames += 1;
         self.digest.bytes += frame.encoded_len() as u64;

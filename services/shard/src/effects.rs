@@ -1,7 +1,7 @@
 //! From a frame's bytes alone to what it does to the index: never a clock, never the catalog.
 
-use meridian_batch::{BatchView, Sequence};
-use meridian_storage::index::{FrameEffects, ProducerBatch};
+use meridian_batch::{BatchView, Marker, Sequence};
+use meridian_storage::index::{FrameEffects, ProducerBatch, TransactionStep};
 use meridian_storage::{Frame, FrameKind, Place};
 use meridian_types::Timestamp;
 
@@ -9,7 +9,8 @@ use meridian_types::Timestamp;
 pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
     let header = frame.header;
     let kept = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
-    let none = FrameEffects { header, place, producer: None, max_timestamp: Timestamp(0), kept };
+    let none =
+        FrameEffects { header, place, producer: None, transaction: None, max_timestamp: Timestamp(0), kept };
     if header.kind != FrameKind::Events {
         return none;
     }
@@ -25,5 +26,13 @@ pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
             }
         });
     let max_timestamp = Timestamp(u64::try_from(view.max_timestamp()).unwrap_or(0));
-    FrameEffects { producer, max_timestamp, ..none }
+    let transaction = match Marker::of(&view) {
+        Some(Marker { producer, number, is_committed, .. }) => {
+            Some(TransactionStep::End { producer, number, is_committed })
+        }
+        None => view
+            .is_transactional()
+            .then(|| TransactionStep::Events(view.producer_id(), view.producer_epoch())),
+    };
+    FrameEffects { producer, transaction, max_timestamp, ..none }
 }

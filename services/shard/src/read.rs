@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use meridian_storage::index::{Index, IndexError, LaneState, Located};
+use meridian_storage::index::{Fates, Index, IndexError, LaneState, Located, OpenTransaction};
 use meridian_storage::{
     Chain, Frame, FrameHeader, KeptRow, Place, ReadError as VolumeReadError, VolumeReader,
 };
@@ -374,6 +374,30 @@ impl Reader {
     /// The index cannot be read.
     pub fn lane(&self, lane: Lane) -> Result<Option<LaneState>, ReadError> {
         Ok(self.index.lane(lane)?)
+    }
+
+    /// What became of the transactions that have batches in `[from, to)` of a lane.
+    ///
+    /// # Errors
+    /// The index cannot be read.
+    pub fn fates(&self, lane: Lane, from: Offset, to: Offset) -> Result<Fates, ReadError> {
+        Ok(self.index.fates(lane, from, to)?)
+    }
+
+    /// The offset before which no transaction is open in a lane, as it was just read.
+    ///
+    /// # Errors
+    /// The index cannot be read.
+    pub fn stable(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
+        Ok(self.index.first_open(lane)?.map_or(state.end, |first| first.clamp(state.start, state.end)))
+    }
+
+    /// The transactions that are open, in all lanes.
+    ///
+    /// # Errors
+    /// The index cannot be read.
+    pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, ReadError> {
+        Ok(self.index.open_transactions()?)
     }
 
     /// The lanes of a stream that hold anything.

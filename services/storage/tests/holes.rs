@@ -52,6 +52,7 @@ fn copy(more: u64) -> Index {
     let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
     let headers = headers(9);
     let effects = |seq: u64, time| FrameEffects {
+        transaction: None,
         header: headers[seq as usize - 1],
         place: place(Seq(seq)),
         producer: None,

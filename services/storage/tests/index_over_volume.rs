@@ -345,6 +345,7 @@ fn next_frame(shard: ShardId, last: Option<&FrameHeader>, rng: &mut StdRng) -> F
 
 fn effects(header: &FrameHeader, place: Place) -> FrameEffects {
     FrameEffects {
+        transaction: None,
         header: *header,
         place,
         producer: None,

@@ -105,6 +105,7 @@ fn damage_that_a_start_passes_is_told() {
         let place = volume.write_round(&[Entry::Frame(next.clone())]).unwrap()[0].unwrap();
         places.push(place);
         let effects = FrameEffects {
+            transaction: None,
             header: next.header,
             place,
             max_timestamp: Timestamp(seq),

@@ -636,7 +636,7 @@ fn effects(frame: &Frame, place: Place) -> FrameEffects {
     let header = frame.header;
     let kept = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
     let producer = Some(producer_of(&header));
-    FrameEffects { header, place, producer, max_timestamp: Timestamp(header.seq.0), kept }
+    FrameEffects { transaction: None, header, place, producer, max_timestamp: Timestamp(header.seq.0), kept }
 }
 
 /// One publishes all the time, under a new epoch now and then; the others a few batches each.

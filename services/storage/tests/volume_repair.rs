@@ -61,6 +61,7 @@ impl World {
         }
         volume.write_idle_round().unwrap();
         let effects = |(frame, place): &(Frame, Place)| FrameEffects {
+            transaction: None,
             header: frame.header,
             place: *place,
             producer: None,

@@ -11,6 +11,7 @@ use meridian_coordination::departed::Departed;
 use meridian_coordination::group::{Group, Moment, Now};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
+use meridian_coordination::transactions::Transactions;
 use meridian_shard::ShardHandle;
 use meridian_types::{Clock, LeaderEpoch, RegionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
@@ -135,6 +136,10 @@ pub(crate) struct Coordinator {
     pub memory: Arc<Memory>,
     pub last_stored: Arc<LastStored>,
     cells: Mutex<HashMap<GroupId, Arc<Cell>>>,
+    /// All that the shard keeps, once they are loaded.
+    pub transactions: OnceCell<Mutex<Transactions>>,
+    /// Told whenever one has ended everywhere.
+    pub transaction_ends: watch::Sender<()>,
 }
 
 impl Coordinator {
@@ -218,7 +223,12 @@ impl Coordinator {
                 self.remove_unused(&id, &cell);
             }
         }
-        !self.cells.lock().is_empty()
+        self.has_any()
+    }
+
+    /// Whether it has groups or transactions in memory.
+    fn has_any(&self) -> bool {
+        !self.cells.lock().is_empty() || self.transactions.get().is_some_and(|table| !table.lock().is_empty())
     }
 
     /// Forgets a place that nobody has but the caller and the map.
@@ -271,6 +281,8 @@ impl Coordinators {
             memory,
             last_stored: self.last_stored.clone(),
             cells: Mutex::default(),
+            transactions: OnceCell::new(),
+            transaction_ends: watch::Sender::new(()),
         });
         by_shard.insert(leader.id, coordinator.clone());
         tokio::spawn(watch_over(
@@ -300,7 +312,7 @@ async fn watch_over(
             let Some(by_shard) = by_shard.upgrade() else { return };
             let mut by_shard = by_shard.lock();
             // Somebody may just have got it: this one, and the map. Two at a time would lease the same events.
-            let is_used = Arc::strong_count(&coordinator) > 2 || !coordinator.cells.lock().is_empty();
+            let is_used = Arc::strong_count(&coordinator) > 2 || coordinator.has_any();
             if is_used && !coordinator.is_over() {
                 continue;
             }

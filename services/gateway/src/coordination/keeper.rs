@@ -119,6 +119,11 @@ impl Keeper {
         ticket
     }
 
+    /// The last change that was queued.
+    pub fn last(&self) -> Ticket {
+        self.waiting.lock().last
+    }
+
     /// Begins to write rows again as the log has them. One at a time does so.
     pub fn keep_again(&self) -> Again<'_> {
         let mut waiting = self.waiting.lock();

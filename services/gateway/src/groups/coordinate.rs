@@ -84,6 +84,11 @@ impl Gateway {
         if coordinator.keeper.is_behind() && !is_known_member && !only_looks {
             return Err(not_kept(NotKept::Late));
         }
+        if let Some(Ask::Transaction(asked)) = &request.ask {
+            return Box::pin(self.coordinate_transactions(&coordinator, id.tenant, asked))
+                .await
+                .map(Answer::Transaction);
+        }
         if matches!(&request.ask, Some(Ask::Heartbeat(sign)) if sign.generation == 0 && !sign.leaves) {
             coordinator.memory.check_for_groups()?;
         }
@@ -134,6 +139,10 @@ impl Gateway {
         match ask {
             Ask::Heartbeat(heartbeat) => asked.heartbeat(heartbeat).await.map(Answer::Heartbeat),
             Ask::Commit(commit) => asked.commit(&commit).await.map(Answer::Commit),
+            Ask::CommitOfTransaction(commit) => {
+                asked.commit_of_transaction(&commit).await.map(Answer::Commit)
+            }
+            Ask::Transaction(_) => Err(invalid("transactions are of no group")),
             Ask::Create(create) => asked.create(&create).await.map(Answer::Group),
             // Another region names no stream, and is not answered by asking others in turn.
             Ask::Get(get) => asked.get(get.stream.is_some()).await.map(Answer::Group),

@@ -9,9 +9,13 @@ use meridian_wire::{ApiError, v1};
 
 use crate::gateway::Gateway;
 use crate::region::extents::Extent;
+use crate::region::lane_read::{LaneBatch, read_with_room};
 
 /// Lanes whose next event is looked at at once.
 const LOOKS: usize = 16;
+/// So much is read, so often, to find the next event that a reader gets.
+const HIDDEN_BYTES: usize = 1 << 20;
+const HIDDEN_READS: usize = 16;
 
 impl Gateway {
     /// The lag of each partition, and of all.
@@ -25,6 +29,7 @@ impl Gateway {
         let mut behind = Vec::new();
         for extent in extents {
             let next = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start);
+            let next = self.past_hidden(&extent, next).await;
             let (events, bytes) = missing(&extent, next);
             let lag = by_partition.entry(extent.lane.partition).or_default();
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
@@ -50,6 +55,29 @@ impl Gateway {
             gone_in_ms: None,
         });
         Ok((by_partition, all))
+    }
+
+    /// Nobody commits markers and aborted events, so those that come next are no lag.
+    async fn past_hidden(&self, extent: &Extent, mut next: Offset) -> Offset {
+        if !self.knows_transactions() {
+            return next;
+        }
+        // Mostly the very next one is an event.
+        for bytes in [1].into_iter().chain([HIDDEN_BYTES; HIDDEN_READS]) {
+            if next >= extent.stable {
+                break;
+            }
+            let read = || self.read_anywhere(extent.lane, next, bytes);
+            let Ok((batches, ..)) = read_with_room(&self.budgets().delivery, bytes, read).await else {
+                break;
+            };
+            let hidden = batches.iter().take_while(|batch| batch.is_hidden()).count();
+            next = batches[..hidden].last().map_or(next, LaneBatch::next);
+            if hidden < batches.len().max(1) {
+                break;
+            }
+        }
+        next
     }
 }
 
@@ -86,7 +114,14 @@ mod tests {
     fn extent(partition: u32, start: u64, end: u64) -> Extent {
         let origin = Origin::first(RegionId(1));
         let lane = Lane { stream: StreamId(1), partition: Partition(partition), origin };
-        Extent { lane, start: Offset(start), end: Offset(end), bytes: 1000, at: Offset(end) }
+        Extent {
+            lane,
+            start: Offset(start),
+            end: Offset(end),
+            bytes: 1000,
+            at: Offset(end),
+            stable: Offset(end),
+        }
     }
 
     #[test]

@@ -12,3 +12,4 @@ pub(crate) mod lag;
 mod queue;
 pub(crate) mod queue_service;
 mod refusals;
+mod transactions;

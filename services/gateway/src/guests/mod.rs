@@ -7,6 +7,7 @@ mod arrivals;
 mod guest;
 mod publish;
 mod read;
+mod transact;
 
 pub use arrivals::{Arrival, arrivals};
 pub use guest::{Guest, Guests};

@@ -48,7 +48,7 @@ impl Guest {
         let batch = Bytes::copy_from_slice(&batch);
         let awaited = Awaited { regions: gateway.regions_wanted(None, &row)?, deadline };
         let memory = BatchMemory::new(message, BytePermit::default());
-        let checked = gateway.check_publish(&row, partition, batch, awaited, memory, None)?;
+        let checked = gateway.check_publish_in_transaction(&row, partition, batch, awaited, memory)?;
         let queued = gateway.queue_in_time(CheckedBatch { begun, ..checked }).await?;
         drop(turn);
         let published = gateway.finish_publish(queued).await?;

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::{Limits, decode};
+use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_metadata::catalog::StreamRow;
 use meridian_shard::ReadError;
+use meridian_storage::index::Fate;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::ApiError;
@@ -40,6 +41,8 @@ pub struct LanePart {
     pub from: Offset,
     /// About so many bytes; the first batch comes also if it is larger. 0: no batch, only where the lane begins and ends.
     pub bytes: usize,
+    /// No batch from where a transaction is open.
+    pub only_stable: bool,
 }
 
 /// What there is of it.
@@ -50,6 +53,10 @@ pub struct GivenLane {
     pub start: Offset,
     /// The one behind the last.
     pub end: Offset,
+    /// Where the oldest open transaction begins, or the end.
+    pub stable: Offset,
+    /// Where those of the batches begin whose transactions were not committed.
+    pub aborted: Vec<Offset>,
     /// The node's memory for that, until it is dropped.
     pub held: Box<dyn Any + Send + Sync>,
 }
@@ -63,12 +70,14 @@ pub struct LaneExtent {
     pub start: Offset,
     /// The one behind the last.
     pub end: Offset,
+    /// Where the oldest open transaction begins, or the end.
+    pub stable: Offset,
     /// The first offset from the time on that was asked for; none: nothing is as late as that.
     pub at: Option<Offset>,
 }
 
-/// Where a lane begins and ends.
-type Ends = Result<(Offset, Offset), ApiError>;
+/// Where a lane begins, up to where it is stable, and where it ends.
+type Ends = Result<(Offset, Offset, Offset), ApiError>;
 
 impl Guest {
     /// Reads on in lanes, each for itself, and at once: where there is nothing new there are no batches, nor where the node lacks the memory for more.
@@ -77,7 +86,7 @@ impl Guest {
         let mut holds_some = false;
         for (part, ends) in parts.iter().zip(self.ends_of(parts).await) {
             let read = match ends {
-                Ok((start, end)) => self.read_part(part, (start, end), holds_some).await,
+                Ok(ends) => self.read_part(part, ends, holds_some).await,
                 Err(error) => Err(error),
             };
             holds_some |= read.as_ref().is_ok_and(|given| !given.batches.is_empty());
@@ -111,7 +120,10 @@ impl Guest {
             Some(error) => Err(error.clone()),
             None => {
                 let ends = ends.get(&part.lane).cloned().unwrap_or_else(|| unknown(part.lane));
-                ends.map(|(start, end)| (gateway.first_kept(part.lane, start, end), end))
+                ends.map(|(start, stable, end)| {
+                    let start = gateway.first_kept(part.lane, start, end);
+                    (start, stable.max(start), end)
+                })
             }
         };
         parts.iter().map(of).collect()
@@ -131,30 +143,47 @@ impl Guest {
     async fn read_part(
         &self,
         part: &LanePart,
-        (start, end): (Offset, Offset),
+        (start, mut stable, end): (Offset, Offset, Offset),
         holds_some: bool,
     ) -> Result<GivenLane, ApiError> {
-        let LanePart { lane, from, bytes } = *part;
-        let nothing = || GivenLane { batches: Vec::new(), start, end, held: Box::new(()) };
-        if bytes == 0 || !(start..end).contains(&from) {
+        let LanePart { lane, from, bytes, only_stable } = *part;
+        let nothing = move || GivenLane {
+            batches: Vec::new(),
+            start,
+            end,
+            stable,
+            aborted: Vec::new(),
+            held: Box::new(()),
+        };
+        if bytes == 0 || !(start..if only_stable { stable } else { end }).contains(&from) {
             return Ok(nothing());
         }
         let gateway = self.0.reads.begin()?;
-        let Some((batches, end, room)) = gateway.read_in_room(lane, from, bytes, holds_some).await? else {
+        let Some((mut batches, later_end, room)) =
+            gateway.read_in_room(lane, from, bytes, holds_some).await?
+        else {
             return Ok(nothing());
         };
-        let batches = batches.into_iter().filter(|batch| batch.events > 0);
+        // What has come since, or is read at another node, may say otherwise.
+        let first_open = batches.iter().find(|batch| batch.fate == Fate::Open).map(|batch| batch.base);
+        if stable == end {
+            stable = batches.last().map_or(end, LaneBatch::next).max(end);
+        }
+        let (stable, end) = (first_open.map_or(stable, |first| first.min(stable)), later_end.max(stable));
+        batches.retain(|batch| batch.events > 0 && (!only_stable || batch.base < stable));
+        let is_aborted = |batch: &&LaneBatch| matches!(batch.fate, Fate::Aborted | Fate::Unknown);
+        let aborted = batches.iter().filter(is_aborted).map(|batch| batch.base).collect();
         let (mut events, mut bytes) = (0, 0);
         let count = |batch: LaneBatch| {
             events += u64::from(batch.events);
             bytes += batch.batch.len() as u64;
             batch.batch
         };
-        let batches = batches.map(count).collect();
+        let batches = batches.into_iter().map(count).collect();
         gateway.metrics().delivered_events.inc_by(events);
         gateway.metrics().delivered_bytes.inc_by(bytes);
         gateway.stream_counts().of(lane.stream).delivered(events, bytes);
-        Ok(GivenLane { batches, start, end, held: Box::new(room) })
+        Ok(GivenLane { batches, start, end, stable, aborted, held: Box::new(room) })
     }
 
     /// Resolves once one of these lanes has more than it had when it was read last, or might have.
@@ -247,9 +276,8 @@ impl Gateway {
         let read = blocking(move || {
             let ends = |lane: Lane| {
                 // Nothing was ever written to one that is not there.
-                let state =
-                    reader.lane(lane)?.map_or_else(Default::default, |state| (state.start, state.end));
-                Ok((lane, Ok(state)))
+                let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
+                Ok((lane, Ok((state.start, reader.stable(lane, &state)?, state.end))))
             };
             asked.into_iter().map(ends).collect::<Result<BTreeMap<Lane, Ends>, ReadError>>()
         });
@@ -267,7 +295,9 @@ impl Gateway {
                 Ok(gathered) => {
                     let known = by_lane(gathered, |lane| self.shard_of(lane), lanes);
                     ends.extend(
-                        known.into_iter().map(|(lane, extent)| (lane, Ok((extent.start, extent.end)))),
+                        known
+                            .into_iter()
+                            .map(|(lane, extent)| (lane, Ok((extent.start, extent.stable, extent.end)))),
                     );
                 }
                 Err(error) => ends.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
@@ -319,15 +349,16 @@ impl Gateway {
         let mut gathered = self.extents_in_reach(row.id, others, since, Duration::ZERO).await?;
         gathered.parts.push(confirmed);
         let known = by_lane(gathered, |lane| self.shard_of(lane), lanes);
-        let exact = futures::stream::iter(known).map(|(lane, Extent { start, end, at, .. })| async move {
-            let start = self.first_kept(lane, start, end);
-            let at = at.max(start);
-            let at = match since.filter(|_| at < end) {
-                Some(since) => Some(self.first_from(lane, at, since).await?),
-                None => None,
-            };
-            Ok::<_, ApiError>(LaneExtent { lane, start, end, at })
-        });
+        let exact =
+            futures::stream::iter(known).map(|(lane, Extent { start, end, at, stable, .. })| async move {
+                let start = self.first_kept(lane, start, end);
+                let at = at.max(start);
+                let at = match since.filter(|_| at < end) {
+                    Some(since) => Some(self.first_from(lane, at, since).await?),
+                    None => None,
+                };
+                Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(start), at })
+            });
         exact.buffered(TIMES).collect::<Vec<_>>().await.into_iter().collect()
     }
 
@@ -335,12 +366,15 @@ impl Gateway {
     async fn first_from(&self, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
         let read = || self.read_anywhere(lane, at, 1);
         let (batches, _, _room) = read_with_room(&self.budgets().delivery, 1, read).await?;
-        let Some(LaneBatch { base, batch, .. }) = batches.into_iter().find(|batch| batch.events > 0) else {
+        let Some(LaneBatch { base, batch, .. }) =
+            batches.into_iter().find(|batch| batch.events > 0 && !batch.is_hidden())
+        else {
             return Ok(at);
         };
         let _opened = self.budgets().opened.acquire(BATCH_BYTES as u64).await;
         let find = move || {
-            let mut records = decode(batch, &Limits::DEFAULT).map_err(|error| damaged(lane, base, &error))?;
+            let mut records = decode(outside_transaction(batch), &Limits::DEFAULT)
+                .map_err(|error| damaged(lane, base, &error))?;
             let found = records.find(|record| record.offset >= at && record.event.timestamp >= since);
             Ok::<_, ApiError>(found.map_or(at, |record| record.offset))
         };
@@ -358,7 +392,14 @@ fn by_lane(
     let known: BTreeMap<Lane, Extent> =
         parts.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
     let is_asked = |lane: &Lane| shard_of(*lane).is_some_and(|shard| !missing.contains(&shard));
-    let empty = |lane| Extent { lane, start: Offset::ZERO, end: Offset::ZERO, bytes: 0, at: Offset::ZERO };
+    let empty = |lane| Extent {
+        lane,
+        start: Offset::ZERO,
+        end: Offset::ZERO,
+        bytes: 0,
+        at: Offset::ZERO,
+        stable: Offset::ZERO,
+    };
     let of = |lane: Lane| (lane, known.get(&lane).copied().unwrap_or_else(|| empty(lane)));
     lanes.into_iter().filter(is_asked).map(of).collect()
 }

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{BatchError, BatchInfo, Limits, accept};
+use meridian_batch::{
+    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Limits, Marker, Producer, Sequence, accept,
+    accept_in_transaction,
+};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
 use meridian_shard::{Ack, Choice, Publish, PublishError, Reject, RequestId, ShardHandle};
@@ -141,16 +144,64 @@ impl Gateway {
         held: BatchMemory,
         choice: Option<Choice>,
     ) -> Result<CheckedBatch, ApiError> {
+        self.check_open_to_clients(stream)?;
+        self.check_batch(stream, partition, batch, awaited, held, choice)
+    }
+
+    /// The same for a batch that may be part of a transaction.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    pub(crate) fn check_publish_in_transaction(
+        &self,
+        stream: &StreamRow,
+        partition: Partition,
+        batch: Bytes,
+        awaited: Awaited,
+        held: BatchMemory,
+    ) -> Result<CheckedBatch, ApiError> {
+        self.check_open_to_clients(stream)?;
+        if !self.knows_transactions() && BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional()) {
+            // Its producer got its id at another node a moment ago.
+            return Err(self.not_ready());
+        }
+        let accepted = accept_in_transaction(batch, &Limits::DEFAULT);
+        self.checked(stream, partition, accepted, awaited, held, None)
+    }
+
+    /// The same for the marker that ends a transaction.
+    ///
+    /// # Errors
+    /// There is no such partition.
+    pub(crate) fn check_marker(
+        &self,
+        stream: &StreamRow,
+        partition: Partition,
+        marker: Marker,
+        awaited: Awaited,
+    ) -> Result<CheckedBatch, ApiError> {
+        let (max_timestamp, first) = (
+            self.clock().now(),
+            Producer { id: marker.producer, epoch: marker.epoch, sequence: Sequence::ZERO },
+        );
+        let accepted = marker.batch(max_timestamp).map(|batch| {
+            let (producer, uncompressed_bytes) = (marker.fences.then_some(first), batch.len() - HEADER_BYTES);
+            (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
+        });
+        self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
+    }
+
+    fn check_open_to_clients(&self, stream: &StreamRow) -> Result<(), ApiError> {
         self.check_ready()?;
         // Also where nobody is asked who calls.
         if stream.tenant == TenantId::SYSTEM {
             let message = format!("the cluster alone publishes to stream {} of its own tenant", stream.name);
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
-        self.check_batch(stream, partition, batch, awaited, held, choice)
+        Ok(())
     }
 
-    /// The same for what the node itself publishes, which it may do before it serves clients.
+    /// Validates what the node itself publishes, which it may do before it serves clients.
     ///
     /// # Errors
     /// Why it is refused.
@@ -159,6 +210,18 @@ impl Gateway {
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
+        awaited: Awaited,
+        held: BatchMemory,
+        choice: Option<Choice>,
+    ) -> Result<CheckedBatch, ApiError> {
+        self.checked(stream, partition, accept(batch, &Limits::DEFAULT), awaited, held, choice)
+    }
+
+    fn checked(
+        &self,
+        stream: &StreamRow,
+        partition: Partition,
+        accepted: Result<(Bytes, BatchInfo), BatchError>,
         awaited: Awaited,
         held: BatchMemory,
         choice: Option<Choice>,
@@ -174,7 +237,7 @@ impl Gateway {
             )
             .with("partitions", stream.settings.partitions));
         }
-        let (batch, info) = accept(batch, &Limits::DEFAULT).map_err(batch_error)?;
+        let (batch, info) = accepted.map_err(batch_error)?;
         let publish = Publish {
             // The shard's task numbers its requests itself.
             request: RequestId(0),

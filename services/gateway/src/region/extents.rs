@@ -18,6 +18,8 @@ pub(crate) struct Extent {
     pub bytes: u64,
     /// The first offset at the time that was asked for, or the end.
     pub at: Offset,
+    /// Where its oldest open transaction begins, or the end.
+    pub stable: Offset,
 }
 
 impl Gateway {
@@ -75,6 +77,7 @@ fn extent(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
         end,
         bytes: extent.bytes,
         at: extent.at.map_or(end, Offset),
+        stable: extent.stable.map_or(end, Offset),
     })
 }
 
@@ -86,6 +89,7 @@ pub(crate) fn lanes_of(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
         end: extent.end.0,
         bytes: extent.bytes,
         at: Some(extent.at.0),
+        stable: (extent.stable < extent.end).then_some(extent.stable.0),
     });
     lanes.collect()
 }

@@ -1,8 +1,10 @@
 //! Batches that were read from a lane, on whichever node, and the memory for them.
 
 use bytes::Bytes;
-use meridian_batch::BatchError;
+use meridian_batch::{BatchError, BatchView, outside_transaction};
+use meridian_storage::index::Fate;
 use meridian_types::{Lane, Offset};
+use meridian_wire::v1::read_lane_response::Fate as Told;
 use meridian_wire::{ApiError, Reason};
 
 use crate::transport::byte_budget::{ByteBudget, BytePermit};
@@ -14,16 +16,61 @@ pub(crate) struct LaneBatch {
     pub events: u32,
     pub hlc: u64,
     pub batch: Bytes,
+    /// Of its transaction.
+    pub fate: Fate,
 }
 
 impl LaneBatch {
     /// Says that nothing before this offset is kept: a batch of no events.
     pub fn none_before(base: Offset) -> Self {
-        Self { base, events: 0, hlc: 0, batch: Bytes::new() }
+        Self { base, events: 0, hlc: 0, batch: Bytes::new(), fate: Fate::Committed }
     }
 
     pub fn next(&self) -> Offset {
         Offset(self.base.0.saturating_add(u64::from(self.events)))
+    }
+
+    /// Whether its offsets have no events for those who read what is committed: it is a marker, or aborted.
+    pub fn is_hidden(&self) -> bool {
+        self.fate == Fate::Aborted || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
+    }
+}
+
+/// What the bus's own readers get of a read. They know of no transactions: what is committed looks like any other batch, they wait where one is open,
+/// and miss what nobody knows the end of. The lane's end for them.
+pub(crate) fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
+    let mut given = Vec::with_capacity(batches.len());
+    for batch in batches {
+        given.push(match batch.fate {
+            Fate::Open => {
+                end = batch.base;
+                break;
+            }
+            Fate::Unknown => LaneBatch::none_before(batch.next()),
+            _ if batch.is_hidden() => batch,
+            Fate::Committed | Fate::Aborted => LaneBatch { batch: outside_transaction(batch.batch), ..batch },
+        });
+    }
+    (given, end)
+}
+
+/// As nodes tell it each other.
+pub(crate) fn fate_to_wire(fate: Fate) -> Told {
+    match fate {
+        Fate::Committed => Told::Unspecified,
+        Fate::Open => Told::Open,
+        Fate::Aborted => Told::Aborted,
+        Fate::Unknown => Told::Unknown,
+    }
+}
+
+/// The inverse.
+pub(crate) fn fate_of(told: Told) -> Fate {
+    match told {
+        Told::Unspecified => Fate::Committed,
+        Told::Open => Fate::Open,
+        Told::Aborted => Fate::Aborted,
+        Told::Unknown => Fate::Unknown,
     }
 }
 
@@ -56,5 +103,44 @@ where
             return Ok((batches, end, room.split(bytes)));
         }
         wanted = bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::{BatchBuilder, Codec, Event, Marker, within_transaction};
+    use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn own_readers_get_what_is_committed_up_to_what_is_open() {
+        let mut plain = BatchBuilder::new(Codec::None);
+        plain.push(&Event::default()).unwrap();
+        let plain = plain.build().unwrap();
+        let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
+        let marker = Marker { producer, epoch, is_committed: true, number: 1, fences: false };
+        let (marker, events) = (marker.batch(Timestamp(1)).unwrap(), within_transaction(plain.clone()));
+        let stored = [
+            (&events, Fate::Committed),
+            (&marker, Fate::Committed),
+            (&events, Fate::Aborted),
+            (&events, Fate::Unknown),
+            (&events, Fate::Open),
+            (&plain, Fate::Committed),
+        ];
+        let batch = |(base, (batch, fate)): (u64, (&Bytes, Fate))| LaneBatch {
+            base: Offset(base),
+            events: 1,
+            hlc: 1,
+            batch: batch.clone(),
+            fate: fate_of(fate_to_wire(fate)),
+        };
+        let (given, end) = committed(((0..).zip(stored).map(batch).collect(), Offset(6)));
+        assert_eq!(
+            (&given[0].batch, &given[3], end),
+            (&plain, &LaneBatch::none_before(Offset(4)), Offset(4))
+        );
+        assert_eq!(given.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(), [false, true, true, false]);
     }
 }

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use meridian_batch::BatchView;
 use meridian_shard::ReadError;
 use meridian_storage::FrameKind;
-use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
+use meridian_storage::index::Fate;
+use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::Gateway;
@@ -34,7 +36,8 @@ impl Gateway {
                 };
                 let at = at.unwrap_or(state.end);
                 let bytes = state.bytes.saturating_sub(state.dropped_bytes);
-                extents.push(Extent { lane, start: state.start, end: state.end, bytes, at });
+                let stable = reader.stable(lane, &state)?;
+                extents.push(Extent { lane, start: state.start, end: state.end, bytes, at, stable });
             }
             Ok(extents)
         })
@@ -65,9 +68,44 @@ impl Gateway {
             events: frame.header.events,
             hlc: frame.header.hlc.0,
             batch: frame.payload,
+            fate: Fate::Committed,
         });
-        Ok((batches.collect(), read.end))
+        let mut batches: Vec<LaneBatch> = batches.collect();
+        if batches.iter().any(|batch| transaction_of(batch).is_some()) {
+            Box::pin(self.find_fates(lane, &mut batches)).await?;
+        }
+        Ok((batches, read.end))
     }
+
+    async fn find_fates(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
+        let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
+        let (reader, from, to) = (self.host().reader(), first.base, last.next());
+        // Where the lane begins is looked at last: with what it loses go the rows that tell of it.
+        let look =
+            move || Ok((reader.fates(lane, from, to)?, reader.lane(lane)?.map_or(to, |state| state.start)));
+        let (fates, start) = blocking(look).await?;
+        let state = self.catalog().state();
+        let is_written = || {
+            state.region(lane.origin.region).is_some_and(|region| region.origin() == lane.origin)
+                && state.nodes().any(|node| node.region == lane.origin.region)
+        };
+        for batch in batches {
+            let Some(producer) = transaction_of(batch) else { continue };
+            batch.fate = match fates.of(producer, batch.base) {
+                _ if batch.next() <= start => Fate::Unknown,
+                // Its region was restored or removed: nobody will end it, and readers would wait for ever.
+                Fate::Open if !is_written() => Fate::Unknown,
+                fate => fate,
+            };
+        }
+        Ok(())
+    }
+}
+
+/// Whose transaction a batch has events of.
+fn transaction_of(batch: &LaneBatch) -> Option<ProducerId> {
+    let view = BatchView::new(&batch.batch).ok()?;
+    (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }
 
 /// The error for what this node cannot read: of what is stored only where that is to blame.

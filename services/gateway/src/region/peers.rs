@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use crate::gateway::Gateway;
 use crate::region::digest_progress::{DigestProgress, PartNo};
-use crate::region::lane_read::LaneBatch;
+use crate::region::lane_read::{LaneBatch, fate_of};
 use crate::transport::call_limits::MESSAGE_BYTES;
 
 /// How often the heartbeat of a node that is asked something is checked: a stopped process keeps its connections.
@@ -116,8 +116,9 @@ impl Peers<'_> {
                 if let Some(end) = answer.end {
                     return Ok((batches, Offset(end)));
                 }
-                let (base, events) = (Offset(answer.base_offset), answer.events);
-                batches.push(LaneBatch { base, events, hlc: answer.hlc, batch: answer.batch });
+                let (base, events, fate) =
+                    (Offset(answer.base_offset), answer.events, fate_of(answer.fate()));
+                batches.push(LaneBatch { base, events, hlc: answer.hlc, batch: answer.batch, fate });
             }
             Err(Status::unavailable("the answer broke off"))
         })

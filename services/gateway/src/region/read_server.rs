@@ -21,7 +21,7 @@ use crate::region::digest_progress::DigestProgress;
 use crate::region::digests::{DigestAnswers, ranges_of};
 use crate::region::extents::lanes_of;
 use crate::region::kept_rows::{rows_of, wanted_by};
-use crate::region::lane_read::{LaneBatch, read_with_room};
+use crate::region::lane_read::{LaneBatch, fate_to_wire, read_with_room};
 use crate::region::lane_watch::{Grown, GrowthWatch};
 use crate::transport::byte_budget::{ByteBudget, BytePermit};
 use crate::transport::call_limits::MESSAGE_BYTES;
@@ -289,6 +289,7 @@ fn answers(
         hlc: batch.hlc,
         batch: batch.batch,
         end: None,
+        fate: fate_to_wire(batch.fate).into(),
     });
     let last = std::iter::once_with(move || {
         drop(room);

@@ -319,7 +319,7 @@ mod tests {
 
     fn extent(start: u64, end: u64, bytes: u64) -> Extent {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
-        Extent { lane, start: Offset(start), end: Offset(end), bytes, at: Offset(end) }
+        Extent { lane, start: Offset(start), end: Offset(end), bytes, at: Offset(end), stable: Offset(end) }
     }
 
     /// Batches of these sizes, received at these times, one after the other from offset 10 on.

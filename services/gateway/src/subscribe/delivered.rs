@@ -90,7 +90,13 @@ mod tests {
 
     fn batch(base: u64, published: u64) -> LaneBatch {
         let hlc = Hlc::at(Timestamp(published)).0;
-        LaneBatch { base: Offset(base), events: 2, hlc, batch: Bytes::from_static(b"batch") }
+        LaneBatch {
+            base: Offset(base),
+            events: 2,
+            hlc,
+            batch: Bytes::from_static(b"batch"),
+            fate: Default::default(),
+        }
     }
 
     /// How many were observed, and how many seconds in all.

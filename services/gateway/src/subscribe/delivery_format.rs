@@ -253,7 +253,11 @@ impl Parts {
         let events = builder.events();
         Some(builder.build().map(|batch| {
             let batch = stamped(batch, first, self.epoch);
-            whole(self.lane, LaneBatch { base: first, events, hlc: self.hlc, batch }, first)
+            whole(
+                self.lane,
+                LaneBatch { base: first, events, hlc: self.hlc, batch, fate: Default::default() },
+                first,
+            )
         }))
     }
 

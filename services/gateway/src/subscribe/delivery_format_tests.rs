@@ -31,7 +31,13 @@ fn run(events: u32, bytes: usize, codec: Codec) -> LaneBatch {
     for number in 0..events {
         builder.push(&event(number, bytes)).unwrap();
     }
-    LaneBatch { base: BASE, events, hlc: u64::MAX, batch: stamped(builder.build().unwrap(), BASE, EPOCH) }
+    LaneBatch {
+        base: BASE,
+        events,
+        hlc: u64::MAX,
+        batch: stamped(builder.build().unwrap(), BASE, EPOCH),
+        fate: Default::default(),
+    }
 }
 
 fn shape(max_message_bytes: u64, format: Format) -> DeliveryFormat {
@@ -223,7 +229,13 @@ fn what_is_left_out_is_skipped_and_the_rest_stays_in_its_place() {
 fn an_event_of_nothing_costs_something() {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&Event::default()).unwrap();
-    let run = LaneBatch { base: Offset::ZERO, events: 1, hlc: 0, batch: builder.build().unwrap() };
+    let run = LaneBatch {
+        base: Offset::ZERO,
+        events: 1,
+        hlc: 0,
+        batch: builder.build().unwrap(),
+        fate: Default::default(),
+    };
     let parts: Vec<_> = shape(0, Format::Events).parts(LANE, run, Offset::ZERO).unwrap().collect();
     let [Ok(Part { response: Out::Events(events), credit: 1.. })] = &parts[..] else { panic!("{parts:?}") };
     assert_eq!(events.events, [v1::StoredEvent::default()]);

@@ -37,7 +37,7 @@ impl Log {
             }
             let events = builder.events();
             let batch = stamped(builder.build().unwrap(), base, LogEpoch(1));
-            batches.push(LaneBatch { base, events, hlc, batch });
+            batches.push(LaneBatch { base, events, hlc, batch, fate: Default::default() });
         }
         Self { lane, batches, events }
     }

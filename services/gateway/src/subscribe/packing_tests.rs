@@ -39,7 +39,7 @@ fn lane(rng: &mut StdRng) -> Vec<LaneBatch> {
         let base = batches.last().map_or(Offset(0), LaneBatch::next);
         let events = builder.events();
         let batch = stamped(builder.build().unwrap(), base, LogEpoch(1));
-        batches.push(LaneBatch { base, events, hlc, batch });
+        batches.push(LaneBatch { base, events, hlc, batch, fate: Default::default() });
     }
     batches
 }
@@ -133,7 +133,13 @@ fn readers_of_one_form_are_given_what_one_of_them_encoded_and_others_their_own()
 fn lanes_go_together_and_their_permits_with_them() {
     let budget = ByteBudget::new(1000);
     let other = Lane { partition: Partition(8), ..LANE };
-    let batch = |bytes| LaneBatch { base: Offset(5), events: 2, hlc: 1, batch: vec![1; bytes].into() };
+    let batch = |bytes| LaneBatch {
+        base: Offset(5),
+        events: 2,
+        hlc: 1,
+        batch: vec![1; bytes].into(),
+        fate: Default::default(),
+    };
     let mut packing = Packing::default();
     packing.begin(budget.take(100).unwrap(), 100);
     assert!(packing.add(skipped(LANE, Offset(0), Offset(5)).response, 0).is_none());

@@ -38,7 +38,7 @@ fn here() -> Holders {
 }
 
 fn run(base: u64, events: u32) -> LaneBatch {
-    LaneBatch { base: Offset(base), events, hlc: 1, batch: Bytes::new() }
+    LaneBatch { base: Offset(base), events, hlc: 1, batch: Bytes::new(), fate: Default::default() }
 }
 
 fn firsts(news: &NewBatches) -> Vec<u64> {

@@ -1,4 +1,4 @@
-//! Selects events by time. Pure.
+//! Selects events by time, and leaves out what transactions hide. Pure.
 
 use meridian_batch::BatchView;
 use meridian_types::{Offset, Timestamp};
@@ -45,7 +45,7 @@ impl TimeFilter {
     pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<Selected> {
         let mut selected = Vec::with_capacity(batches.len());
         for (batch, first) in batches {
-            if self.wants_of(&batch.batch) {
+            if !batch.is_hidden() && self.wants_of(&batch.batch) {
                 selected.push(Selected::Sent(batch, first));
             } else if let Some(Selected::Skipped { next, .. }) = selected.last_mut() {
                 *next = batch.next();
@@ -76,6 +76,7 @@ mod tests {
             events: times.len() as u32,
             hlc: 1,
             batch: batch.build().unwrap(),
+            fate: Default::default(),
         };
         (run, Offset(base))
     }

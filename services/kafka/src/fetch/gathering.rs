@@ -11,6 +11,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::ApiError;
 
 use crate::bus::{Given, Wanted};
+use crate::fetch::aborted::Aborted;
 use crate::refusals;
 use crate::topic::names::Topic;
 
@@ -37,6 +38,9 @@ pub(crate) struct Part {
     room: Room,
     start: Offset,
     end: Offset,
+    stable: Offset,
+    /// Where the client reads what is committed alone.
+    aborted: Option<Aborted>,
     /// Nothing more of it fits in this answer.
     is_full: bool,
     /// There is more, but the last time none of it could be read.
@@ -82,11 +86,34 @@ impl Part {
     pub fn new(topic: Topic, lane: Lane, from: Offset, bytes: usize) -> Self {
         let (is_full, is_stuck, is_checked) = (false, false, false);
         let (batches, room) = (Vec::new(), Room::new(bytes));
-        Self { topic, lane, next: from, batches, room, start: from, end: from, is_full, is_stuck, is_checked }
+        let (next, start, end, stable) = (from, from, from, from);
+        Self {
+            topic,
+            lane,
+            next,
+            batches,
+            room,
+            start,
+            end,
+            stable,
+            aborted: None,
+            is_full,
+            is_stuck,
+            is_checked,
+        }
+    }
+
+    /// Where it ends for the client.
+    fn readable(&self) -> Offset {
+        if self.aborted.is_some() { self.stable } else { self.end }
+    }
+
+    fn wanted(&self, bytes: usize) -> Wanted {
+        Wanted { lane: self.lane, from: self.next, bytes, only_stable: self.aborted.is_some() }
     }
 
     fn has_more(&self) -> bool {
-        !self.is_full && !self.is_stuck && self.end > self.next
+        !self.is_full && !self.is_stuck && self.readable() > self.next
     }
 
     /// Takes the batches that fit, and gives their memory; none: there was nothing to take.
@@ -96,16 +123,22 @@ impl Part {
         for_batches: bool,
         room: &mut Room,
     ) -> Result<Option<Box<dyn Any + Send + Sync>>, ResponseError> {
-        let Given { batches, start, end, held } = given;
-        (self.start, self.end) = (start, end);
+        let Given { batches, start, end, stable, aborted, held } = given;
+        (self.start, self.end, self.stable) = (start, end, stable);
         if self.next < start {
             return Err(ResponseError::OffsetOutOfRange);
         }
-        self.is_stuck = for_batches && batches.is_empty() && end > self.next;
+        self.is_stuck = for_batches && batches.is_empty() && self.readable() > self.next;
         let before = self.batches.len();
         for batch in batches {
-            let next = behind(&batch).ok_or(ResponseError::KafkaStorageError)?;
-            if !self.room.has(batch.len()) || !room.has(batch.len()) {
+            let view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
+            let next = behind(&view).ok_or(ResponseError::KafkaStorageError)?;
+            let admit =
+                |named: &mut Aborted| named.admit(&view, aborted.binary_search(&view.base_offset()).is_ok());
+            if !self.room.has(batch.len())
+                || !room.has(batch.len())
+                || !self.aborted.as_mut().is_none_or(admit)
+            {
                 self.is_full = true;
                 break;
             }
@@ -119,19 +152,18 @@ impl Part {
     }
 
     fn into_answer(self) -> PartitionData {
-        let end = self.end.0 as i64;
         let records = joined(self.batches, self.topic.epoch());
         PartitionData::default()
-            .with_high_watermark(end)
-            .with_last_stable_offset(end)
+            .with_high_watermark(self.end.0 as i64)
+            .with_last_stable_offset(self.stable.0 as i64)
+            .with_aborted_transactions(self.aborted.map(|aborted| aborted.named))
             .with_log_start_offset(self.start.0 as i64)
             .with_records(Some(records))
     }
 }
 
 /// The offset after a stored batch.
-fn behind(batch: &[u8]) -> Option<Offset> {
-    let view = BatchView::new(batch).ok()?;
+fn behind(view: &BatchView<'_>) -> Option<Offset> {
     let last = u64::try_from(view.last_offset_delta()).ok()?;
     view.base_offset().0.checked_add(last + 1).map(Offset)
 }
@@ -165,6 +197,11 @@ impl Gathering {
         Self { parts, asked: Vec::new(), room: Room::new(bytes), held: Vec::new() }
     }
 
+    /// Its client reads up to where a transaction is open, and is told of those that were aborted.
+    pub fn read_committed(&mut self) {
+        self.parts.iter_mut().flatten().for_each(|part| part.aborted = Some(Aborted::default()));
+    }
+
     /// Those of which more may be read.
     fn open(&self) -> impl Iterator<Item = (usize, &Part)> {
         let parts = self.parts.iter().enumerate();
@@ -181,7 +218,7 @@ impl Gathering {
             let bytes = part.room.left.min(left);
             left -= bytes;
             asked.push((at, bytes > 0));
-            wanted.push(Wanted { lane: part.lane, from: part.next, bytes });
+            wanted.push(part.wanted(bytes));
         }
         self.asked = asked;
         wanted
@@ -228,8 +265,7 @@ impl Gathering {
 
     /// What is waited for.
     pub fn awaited(&self) -> Vec<Wanted> {
-        let wanted = |part: &Part| Wanted { lane: part.lane, from: part.next, bytes: part.room.left };
-        self.open().map(|(_, part)| wanted(part)).collect()
+        self.open().map(|(_, part)| part.wanted(part.room.left)).collect()
     }
 
     /// Clients that are ahead of what this region itself writes, each told once. Of what others write this region may only lack the end so far:
@@ -287,7 +323,14 @@ mod tests {
 
     fn given(offsets: std::ops::Range<u64>, end: u64) -> Result<Given, ApiError> {
         let batches = offsets.map(stored).collect();
-        Ok(Given { batches, start: Offset(0), end: Offset(end), held: Box::new(()) })
+        Ok(Given {
+            batches,
+            start: Offset(0),
+            end: Offset(end),
+            stable: Offset(end),
+            aborted: Vec::new(),
+            held: Box::new(()),
+        })
     }
 
     /// What is asked for: the partition, from where, and whether there is room for batches.
@@ -354,6 +397,18 @@ mod tests {
         gathering.take(vec![given(0..0, 1)]);
         assert!(gathering.is_stuck() && !gathering.has_more() && !gathering.is_over());
         assert_eq!(asked(&mut gathering), [(0, 0, true)]);
+    }
+
+    #[test]
+    fn who_reads_what_is_committed_waits_where_a_transaction_is_open() {
+        let mut gathering = gathering(&[0], 1 << 20, 1 << 20);
+        gathering.read_committed();
+        assert!(gathering.ask()[0].only_stable);
+        gathering.take(vec![given(0..2, 5).map(|given| Given { stable: Offset(2), ..given })]);
+        assert!(!gathering.has_more() && !gathering.is_stuck());
+        let (answers, _) = gathering.into_answers();
+        assert_eq!((answers[0].last_stable_offset, answers[0].high_watermark), (2, 5));
+        assert_eq!(answers[0].aborted_transactions, Some(Vec::new()));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Fetch: reads the partitions of a client's session, and waits until there is as much as it wants.
 
+mod aborted;
 mod gathering;
 mod request;
 #[cfg(test)]
@@ -52,13 +53,14 @@ async fn answer<C: Caller>(
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), Held::new()),
     };
     let mut gathering = Gathering::new(parts(caller, &turn.wishes), terms.most_bytes);
+    if terms.read_committed {
+        gathering.read_committed();
+    }
     gather(caller, &mut gathering, terms.least_bytes, deadline).await;
     let (answers, held) = gathering.into_answers();
     let ended = sessions.lock().end(turn, answers, new_id());
     let response = match ended {
-        Ok((id, told)) => {
-            FetchResponse::default().with_session_id(id).with_responses(by_topic(told, terms.read_committed))
-        }
+        Ok((id, told)) => FetchResponse::default().with_session_id(id).with_responses(by_topic(told)),
         Err(error) => FetchResponse::default().with_error_code(error.code()),
     };
     (response, held)
@@ -149,12 +151,10 @@ async fn refuse_ahead<C: Caller>(caller: &C, gathering: &mut Gathering) {
     }
 }
 
-fn by_topic(told: Told, read_committed: bool) -> Vec<FetchableTopicResponse> {
+fn by_topic(told: Told) -> Vec<FetchableTopicResponse> {
     let mut topics: Vec<(Called, FetchableTopicResponse)> = Vec::new();
     for (place, answer) in told {
-        // There are no transactions, so none was aborted.
-        let aborted = read_committed.then(Vec::new);
-        let answer = answer.with_partition_index(place.partition).with_aborted_transactions(aborted);
+        let answer = answer.with_partition_index(place.partition);
         match topics.last_mut().filter(|(called, _)| *called == place.topic) {
             Some((_, topic)) => topic.partitions.push(answer),
             None => {

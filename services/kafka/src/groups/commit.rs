@@ -11,7 +11,7 @@ use kafka_protocol::messages::offset_commit_request::{
 use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
-use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, TopicName};
 use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -47,27 +47,96 @@ pub(crate) async fn offset_commit<C: Caller>(
     _version: i16,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let caller = session.caller();
-    let found = request.topics.iter().map(|topic| find::by_name(caller, &topic.name)).collect();
-    let found: Vec<Result<Topic, ApiError>> = at_once(found).await;
-    // What is wrong with a partition by itself, or which lane it is.
-    let lanes: Vec<Vec<Result<Lane, ResponseError>>> =
-        request.topics.iter().zip(&found).map(lanes_of).collect();
-    let refused = match keep_all(session, &request, &found, &lanes).await {
-        Ok(refused) => refused,
-        Err(error) => lanes.iter().flatten().flatten().map(|lane| (*lane, error)).collect(),
-    };
-    let topics = request.topics.into_iter().zip(lanes).map(|(topic, lanes)| {
-        let partitions = topic.partitions.iter().zip(lanes).map(|(partition, lane)| {
-            let error = lane.map_or_else(Some, |lane| refused.get(&lane).copied());
-            OffsetCommitResponsePartition::default()
-                .with_partition_index(partition.partition_index)
-                .with_error_code(error.map_or(0, |error| error.code()))
-        });
-        let partitions = partitions.collect();
-        OffsetCommitResponseTopic::default().with_name(topic.name).with_partitions(partitions)
+    let asked = Asked::of(session.caller(), &request).await;
+    let kept = keep_all(session, &asked).await;
+    let refused =
+        |lane: &Lane| kept.as_ref().map_or_else(|error| Some(*error), |refused| refused.get(lane).copied());
+    let topics = asked.codes(refused).map(|(name, partitions)| {
+        let partition = |(index, code)| {
+            OffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
+        };
+        let partitions = partitions.into_iter().map(partition).collect();
+        OffsetCommitResponseTopic::default().with_name(name).with_partitions(partitions)
     });
     OffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+/// A commit whose topics were looked up.
+pub(super) struct Asked<'a> {
+    request: &'a OffsetCommitRequest,
+    found: Vec<Result<Topic, ApiError>>,
+    /// What is wrong with a partition by itself, or which lane it is.
+    lanes: Vec<Vec<Result<Lane, ResponseError>>>,
+}
+
+/// The group that a commit is for, which may have no members here, and its positions by stream.
+type Admitted<C> = (GroupName, Option<Arc<Group<C>>>, Vec<Positions>);
+
+impl<'a> Asked<'a> {
+    pub async fn of<C: Caller>(caller: &C, request: &'a OffsetCommitRequest) -> Self {
+        let found = request.topics.iter().map(|topic| find::by_name(caller, &topic.name)).collect();
+        let found: Vec<Result<Topic, ApiError>> = at_once(found).await;
+        let lanes = request.topics.iter().zip(&found).map(lanes_of).collect();
+        Self { request, found, lanes }
+    }
+
+    /// What is to be kept. `checks_member`: only if whoever sends it may commit now.
+    ///
+    /// # Errors
+    /// What its client is to be told.
+    pub fn admit<C: Caller>(
+        &self,
+        session: &Session<C>,
+        checks_member: bool,
+    ) -> Result<Admitted<C>, ResponseError> {
+        let Self { request, found, lanes } = self;
+        let name = GroupName::of(session.caller(), &request.group_id)?;
+        let group = session.groups().find(&name);
+        let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, Positions>::new(), Vec::new());
+        for ((topic, found), lanes) in request.topics.iter().zip(found).zip(lanes) {
+            let Ok(found) = found else { continue };
+            let stream = found.stream();
+            let all = by_stream.entry(stream.id).or_insert_with(|| Positions {
+                stream: stream.id,
+                name: stream.name.clone(),
+                lanes: BTreeMap::new(),
+            });
+            for (partition, lane) in topic.partitions.iter().zip(lanes) {
+                let Ok(lane) = lane else { continue };
+                let next = Offset(partition.committed_offset.cast_unsigned());
+                let note = partition.committed_metadata.as_ref().map(ToString::to_string).unwrap_or_default();
+                all.lanes.insert(*lane, (next, note));
+                partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
+            }
+        }
+        let generation = request.generation_id_or_member_epoch;
+        let who = Who {
+            member: kept(&request.member_id),
+            instance: request.group_instance_id.as_deref().map(kept),
+        };
+        match &group {
+            _ if !checks_member => {}
+            Some(group) => group.check_commit(&who, generation, &partitions)?,
+            None if generation < 0 => {}
+            None => return Err(ResponseError::UnknownMemberId),
+        }
+        by_stream.retain(|_, positions| !positions.lanes.is_empty());
+        Ok((name, group, by_stream.into_values().collect()))
+    }
+
+    /// Each topic, with the error code of each of its partitions.
+    pub fn codes(
+        &self,
+        refused: impl Fn(&Lane) -> Option<ResponseError>,
+    ) -> impl Iterator<Item = (TopicName, Vec<(i32, i16)>)> {
+        self.request.topics.iter().zip(&self.lanes).map(move |(topic, lanes)| {
+            let partitions = topic.partitions.iter().zip(lanes).map(|(partition, lane)| {
+                let error = lane.map_or_else(Some, |lane| refused(&lane));
+                (partition.partition_index, error.map_or(0, |error| error.code()))
+            });
+            (topic.name.clone(), partitions.collect())
+        })
+    }
 }
 
 fn lanes_of(
@@ -89,39 +158,9 @@ fn lanes_of(
 /// Has the bus keep all that can be. What it refuses of it.
 async fn keep_all<C: Caller>(
     session: &Session<C>,
-    request: &OffsetCommitRequest,
-    found: &[Result<Topic, ApiError>],
-    lanes: &[Vec<Result<Lane, ResponseError>>],
+    asked: &Asked<'_>,
 ) -> Result<BTreeMap<Lane, ResponseError>, ResponseError> {
-    let name = GroupName::of(session.caller(), &request.group_id)?;
-    let group = session.groups().find(&name);
-    let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, Positions>::new(), Vec::new());
-    for ((topic, found), lanes) in request.topics.iter().zip(found).zip(lanes) {
-        let Ok(found) = found else { continue };
-        let stream = found.stream();
-        let all = by_stream.entry(stream.id).or_insert_with(|| Positions {
-            stream: stream.id,
-            name: stream.name.clone(),
-            lanes: BTreeMap::new(),
-        });
-        for (partition, lane) in topic.partitions.iter().zip(lanes) {
-            let Ok(lane) = lane else { continue };
-            let next = Offset(partition.committed_offset.cast_unsigned());
-            let note = partition.committed_metadata.as_ref().map(ToString::to_string).unwrap_or_default();
-            all.lanes.insert(*lane, (next, note));
-            partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
-        }
-    }
-    let generation = request.generation_id_or_member_epoch;
-    let who =
-        Who { member: kept(&request.member_id), instance: request.group_instance_id.as_deref().map(kept) };
-    match &group {
-        Some(group) => group.check_commit(&who, generation, &partitions)?,
-        None if generation < 0 => {}
-        None => return Err(ResponseError::UnknownMemberId),
-    }
-    by_stream.retain(|_, positions| !positions.lanes.is_empty());
-    let all: Vec<Positions> = by_stream.into_values().collect();
+    let (name, group, all) = asked.admit(session, true)?;
     let kept =
         all.iter().map(|positions| keep(session.caller(), group.as_deref(), &name, positions)).collect();
     let mut refused = BTreeMap::new();

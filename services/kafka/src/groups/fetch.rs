@@ -22,7 +22,7 @@ use crate::coordinator::group::Members;
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::Topic;
-use crate::{Caller, refusals};
+use crate::{Caller, refusals, transactions};
 
 /// A topic of which somebody wants to know where to go on.
 #[derive(Clone)]
@@ -51,6 +51,11 @@ impl Position {
         Self { partition, next: -1, note: StrBytes::new(), error }
     }
 
+    /// A transaction is about to move it: the client asks again.
+    fn unstable(partition: i32) -> Self {
+        Self::none(partition, ResponseError::UnstableOffsetCommit.code())
+    }
+
     fn of(partition: i32, known: &v1::CommittedLane) -> Self {
         Self { partition, next: known.next.cast_signed(), note: text(&known.note), error: 0 }
     }
@@ -64,7 +69,11 @@ pub(crate) async fn offset_fetch<C: Caller>(
 ) -> OffsetFetchResponse {
     let response = OffsetFetchResponse::default();
     if version >= 8 {
-        let groups = request.groups.into_iter().map(|group| of_group(session, group)).collect();
+        let groups = request
+            .groups
+            .into_iter()
+            .map(|group| of_group(session, group, request.require_stable))
+            .collect();
         return response.with_groups(at_once(groups).await);
     }
     let wanted = request.topics.map(|topics| {
@@ -72,7 +81,7 @@ pub(crate) async fn offset_fetch<C: Caller>(
             |topic: OffsetFetchRequestTopic| Wanted { name: topic.name, partitions: topic.partition_indexes };
         topics.into_iter().map(wanted).collect::<Vec<Wanted>>()
     });
-    match fetch(session, &request.group_id, None, wanted.clone()).await {
+    match fetch(session, &request.group_id, None, wanted.clone(), request.require_stable).await {
         Ok(found) => response.with_topics(found.into_iter().map(topic).collect()),
         // Version 1 has no other place for it.
         Err(error) if version == 1 => {
@@ -90,6 +99,7 @@ pub(crate) async fn offset_fetch<C: Caller>(
 async fn of_group<C: Caller>(
     session: &Session<C>,
     group: OffsetFetchRequestGroup,
+    only_stable: bool,
 ) -> OffsetFetchResponseGroup {
     let wanted = group.topics.map(|topics| {
         let wanted = |topic: OffsetFetchRequestTopics| Wanted {
@@ -99,7 +109,7 @@ async fn of_group<C: Caller>(
         topics.into_iter().map(wanted).collect()
     });
     let member = group.member_id.as_deref().map(|member| (member, group.member_epoch));
-    let found = fetch(session, &group.group_id, member, wanted).await;
+    let found = fetch(session, &group.group_id, member, wanted, only_stable).await;
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
     let found = match found {
         Ok(found) => found,
@@ -134,6 +144,7 @@ async fn fetch<C: Caller>(
     group: &str,
     member: Option<(&str, i32)>,
     wanted: Option<Vec<Wanted>>,
+    only_stable: bool,
 ) -> Result<Vec<Found>, ResponseError> {
     let caller = session.caller();
     let name = GroupName::of(caller, group)?;
@@ -145,8 +156,13 @@ async fn fetch<C: Caller>(
             Members::Classic(_) => Ok(()),
         })?;
     }
+    // Before the positions: a transaction that ends meanwhile has moved them by then.
+    let moving = match only_stable {
+        true => transactions::moving(caller, group).await.map_err(|error| refusals::of_group(&error))?,
+        false => Vec::new(),
+    };
     let Some(wanted) = wanted else {
-        return fetch_all(caller, &name).await.map_err(|error| refusals::of_group(&error));
+        return fetch_all(caller, &name, &moving).await.map_err(|error| refusals::of_group(&error));
     };
     let topics = wanted.iter().map(|wanted| find::by_name(caller, &wanted.name)).collect();
     let topics: Vec<Result<Topic, ApiError>> = at_once(topics).await;
@@ -166,6 +182,9 @@ async fn fetch<C: Caller>(
     let found = wanted.into_iter().zip(&topics).map(|(wanted, topic)| {
         let known = topic.as_ref().map(|topic| (topic, &by_stream[&topic.stream().id]));
         let position = |partition| match known {
+            Ok((topic, Ok(_))) if topic.lane(partition).is_some_and(|lane| moving.contains(&lane)) => {
+                Position::unstable(partition)
+            }
             Ok((topic, Ok(lanes))) => {
                 let known = topic.lane(partition).and_then(|lane| lanes.get(&lane));
                 known.map_or_else(|| Position::none(partition, 0), |known| Position::of(partition, known))
@@ -183,14 +202,19 @@ async fn fetch<C: Caller>(
 }
 
 /// All that is committed under a group's name. What the client may not see is left out, as are topics that are no more.
-async fn fetch_all<C: Caller>(caller: &C, name: &GroupName) -> Result<Vec<Found>, ApiError> {
+async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, moving: &[Lane]) -> Result<Vec<Found>, ApiError> {
     let streams = list(caller, name.name.as_str()).await?;
     let groups = streams.iter().map(|group| get(caller, stream_of(group), &name.name)).collect();
     let mut topics: BTreeMap<String, Vec<Position>> = BTreeMap::new();
     for group in at_once(groups).await {
         for (lane, known) in committed(group?) {
             let Some(topic) = find::by_lane(caller, lane.stream, lane.origin) else { continue };
-            let position = Position::of(lane.partition.0.cast_signed(), &known);
+            let partition = lane.partition.0.cast_signed();
+            let position = if moving.contains(&lane) {
+                Position::unstable(partition)
+            } else {
+                Position::of(partition, &known)
+            };
             topics.entry(topic.name()).or_default().push(position);
         }
     }

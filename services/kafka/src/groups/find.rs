@@ -1,4 +1,4 @@
-//! FindCoordinator: which node looks after a group.
+//! FindCoordinator: which node looks after a group, or after transactions.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
@@ -7,10 +7,12 @@ use meridian_types::StreamName;
 
 use super::text;
 use crate::session::Session;
-use crate::{Broker, Caller};
+use crate::{Broker, Caller, transactions};
 
 /// What a coordinator is asked for that looks after a group.
 const OF_GROUPS: i8 = 0;
+/// The same for a transactional id.
+const OF_TRANSACTIONS: i8 = 1;
 /// There is no such node.
 const NOBODY: BrokerId = BrokerId(-1);
 
@@ -57,10 +59,16 @@ fn broker_id(broker: &Broker) -> BrokerId {
 }
 
 fn find<C: Caller>(caller: &C, kind: i8, name: &str) -> Result<Broker, (ResponseError, String)> {
-    if kind != OF_GROUPS {
-        let message = "there are neither transactions nor share groups here".to_owned();
-        return Err((ResponseError::UnsupportedVersion, message));
-    }
+    let name = match kind {
+        OF_GROUPS => name,
+        OF_TRANSACTIONS => transactions::COORDINATED_AS,
+        _ => {
+            return Err((
+                ResponseError::InvalidRequest,
+                "nodes coordinate groups and transactions".to_owned(),
+            ));
+        }
+    };
     let name = StreamName::new(name).map_err(|error| {
         (ResponseError::InvalidGroupId, format!("a group is named as streams are: {error}"))
     })?;

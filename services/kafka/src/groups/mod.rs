@@ -12,6 +12,7 @@ mod lists;
 mod membership;
 mod remove;
 mod rights;
+mod transactional;
 
 pub(crate) use commit::offset_commit;
 pub(crate) use consumer::{consumer_group_describe, consumer_group_heartbeat};
@@ -20,6 +21,7 @@ pub(crate) use find::find_coordinator;
 pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use remove::{delete_groups, offset_delete};
+pub(crate) use transactional::txn_offset_commit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,33 +5,38 @@ use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, Pr
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::bus::Caller;
-use crate::refusals;
 use crate::session::Session;
+use crate::{refusals, transactions};
 
 const INIT_PRODUCER: &str = "/meridian.v1.EventService/InitProducer";
 
-/// Answers InitProducerId. As in Kafka, whoever has an id and asks again is given another.
+/// Answers InitProducerId. As in Kafka, whoever has an id and asks again is given another, unless it has a transactional one.
 pub(crate) async fn init_producer_id<C: Caller>(
     session: &Session<C>,
-    _version: i16,
+    version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    answer(session.caller(), request).await
+    answer(session.caller(), version, request).await
 }
 
-pub(super) async fn answer<C: Caller>(caller: &C, request: InitProducerIdRequest) -> InitProducerIdResponse {
-    let response = InitProducerIdResponse::default();
-    if request.transactional_id.is_some() {
-        // There are no transactions.
-        return response.with_error_code(ResponseError::UnsupportedVersion.code()).with_producer_epoch(-1);
-    }
+pub(super) async fn answer<C: Caller>(
+    caller: &C,
+    version: i16,
+    request: InitProducerIdRequest,
+) -> InitProducerIdResponse {
     let begun: Result<v1::InitProducerResponse, ApiError> =
         caller.call(INIT_PRODUCER, v1::InitProducerRequest::default()).await;
-    match begun {
-        Ok(producer) => response
-            .with_producer_id(ProducerId(producer.id))
-            .with_producer_epoch(i16::try_from(producer.epoch).unwrap_or(0)),
-        Err(error) => response.with_error_code(refused(&error).code()).with_producer_epoch(-1),
+    let given = match (begun, &request.transactional_id) {
+        (Err(error), _) => Err(refused(&error)),
+        (Ok(new), None) => Ok(v1::TransactionProducer { id: new.id, epoch: 0 }),
+        (Ok(new), Some(id)) => transactions::init(caller, version, (id, &request), new.id).await,
+    };
+    let response = InitProducerIdResponse::default();
+    match given {
+        Ok(given) => response
+            .with_producer_id(ProducerId(given.id))
+            .with_producer_epoch(i16::try_from(given.epoch).unwrap_or(i16::MAX)),
+        Err(error) => response.with_error_code(error.code()).with_producer_epoch(-1),
     }
 }
 

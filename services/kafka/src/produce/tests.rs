@@ -120,6 +120,14 @@ impl Caller for Slow {
         self.bus.sight()
     }
 
+    fn may_publish(&self, stream: meridian_types::StreamId) -> bool {
+        self.bus.may_publish(stream)
+    }
+
+    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+        self.bus.transact(request).await
+    }
+
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
         self.bus.stream(name).await
     }
@@ -181,17 +189,22 @@ async fn a_producer_that_is_unknown_is_told_where_the_partition_begins() {
 async fn begun(bus: &FakeBus, transactional_id: Option<&'static str>) -> (i16, i64, i16) {
     let transactional_id = transactional_id.map(|id| TransactionalId(StrBytes::from_static_str(id)));
     let request = InitProducerIdRequest::default().with_transactional_id(transactional_id);
-    let response = producer_id::answer(&bus.caller(), request).await;
+    let response = producer_id::answer(&bus.caller(), 4, request).await;
     (response.error_code, response.producer_id.0, response.producer_epoch)
 }
 
 #[tokio::test]
-async fn producers_are_given_ids_unless_they_want_transactions() {
+async fn producers_are_given_new_ids_or_those_that_their_transactional_ids_have() {
     let bus = FakeBus::default();
     let path = "/meridian.v1.EventService/InitProducer";
     bus.on(path, |_: v1::InitProducerRequest| Ok(v1::InitProducerResponse { id: 7, epoch: 0 }));
     assert_eq!(begun(&bus, None).await, (0, 7, 0));
-    assert_eq!(begun(&bus, Some("t")).await, (ResponseError::UnsupportedVersion.code(), -1, -1));
+    bus.on(crate::fake::TRANSACT, |asked: v1::TransactionRequest| {
+        assert_eq!((asked.id.as_str(), asked.producer), ("t", None));
+        let producer = Some(v1::TransactionProducer { id: 3, epoch: 9 });
+        Ok(v1::TransactionResponse { producer, ..v1::TransactionResponse::default() })
+    });
+    assert_eq!(begun(&bus, Some("t")).await, (0, 3, 9));
     bus.on::<v1::InitProducerRequest, v1::InitProducerResponse>(path, |_| {
         Err(ApiError::new(Reason::NotReady, "starting"))
     });

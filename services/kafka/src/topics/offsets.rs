@@ -31,6 +31,8 @@ const EARLIEST: i64 = -2;
 const LATEST_TIME: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
+/// The isolation level of those for whom a partition ends where a transaction is open.
+const READ_COMMITTED: i8 = 1;
 /// The first version whose answers have the leader's epoch.
 const WITH_EPOCH: i16 = 4;
 /// By so many milliseconds the clock of whoever publishes may be ahead of the node's that takes it.
@@ -46,16 +48,18 @@ pub(crate) async fn list_offsets<C: Caller>(
 }
 
 async fn tell<C: Caller>(caller: &C, version: i16, request: ListOffsetsRequest) -> ListOffsetsResponse {
-    let topics = request.topics.iter().map(|topic| topic_offsets(caller, version, topic)).collect();
+    let only_stable = request.isolation_level == READ_COMMITTED;
+    let topics =
+        request.topics.iter().map(|topic| topic_offsets(caller, (version, only_stable), topic)).collect();
     ListOffsetsResponse::default().with_topics(at_once(topics).await)
 }
 
 async fn topic_offsets<C: Caller>(
     caller: &C,
-    version: i16,
+    terms: (i16, bool),
     asked: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
-    let told = look(caller, version, asked).await;
+    let told = look(caller, terms, asked).await;
     let partitions =
         told.unwrap_or_else(|error| asked.partitions.iter().map(|one| refused(one, error)).collect());
     ListOffsetsTopicResponse::default().with_name(asked.name.clone()).with_partitions(partitions)
@@ -77,14 +81,19 @@ struct Sought {
 
 async fn look<C: Caller>(
     caller: &C,
-    version: i16,
+    (version, only_stable): (i16, bool),
     asked: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
     // Searches begin at the earliest of all times that are asked for: they find their way from there.
     let earliest = asked.partitions.iter().map(|one| one.timestamp).filter(|time| *time >= 0).min();
     let since = earliest.map(|time| Timestamp(time.saturating_sub(AHEAD).max(0).cast_unsigned()));
-    let (topic, extents) =
+    let (topic, mut extents) =
         known(caller, &asked.name, since).await.map_err(|error| refusals::error(&error))?;
+    if only_stable {
+        for extent in extents.values_mut() {
+            (extent.end, extent.at) = (extent.stable, extent.at.filter(|at| *at < extent.stable));
+        }
+    }
     let (mut told, mut sought, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
     for one in &asked.partitions {
         let mut answer = ListOffsetsPartitionResponse::default().with_partition_index(one.partition_index);
@@ -176,7 +185,7 @@ async fn search<C: Caller>(caller: &C, sought: &mut [Sought]) -> Result<(), Resp
         }
         let wanted = open.iter().map(|one| {
             let (from, bytes) = one.search.wants();
-            Wanted { lane: one.extent.lane, from, bytes }
+            Wanted { lane: one.extent.lane, from, bytes, only_stable: false }
         });
         let given = caller.read(wanted.collect()).await;
         for (one, given) in open.into_iter().zip(given) {
@@ -306,7 +315,8 @@ mod tests {
         assert_eq!(origin.region, ELSEWHERE.region);
         let topic = Topic::of(restored.into(), origin).unwrap();
         let lane = topic.lane(0).unwrap();
-        let extents = by_lane(vec![Extent { lane, start: Offset(5), end: Offset(9), at: None }]);
+        let extents =
+            by_lane(vec![Extent { lane, start: Offset(5), end: Offset(9), stable: Offset(9), at: None }]);
         let ask = |epoch, current| {
             let asked = OffsetForLeaderPartition::default()
                 .with_leader_epoch(epoch)

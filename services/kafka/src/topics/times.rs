@@ -5,7 +5,7 @@
 //! another cluster's past, it goes on as if times rose.
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, Limits, decode};
+use meridian_batch::{BatchView, Limits, decode, outside_transaction};
 use meridian_types::Offset;
 
 /// So often a search reads on before it leaps, and so many bytes each time.
@@ -123,7 +123,7 @@ impl Search {
             }
             Stage::Latest { left, best, .. } => {
                 // Of equal ones the first.
-                let best = views().fold(best, |best, (_, view)| {
+                let best = views().filter(|(_, view)| !view.is_control()).fold(best, |best, (_, view)| {
                     let this = (view.max_timestamp(), view.base_offset());
                     if best.is_some_and(|best| best.0 >= this.0) { best } else { Some(this) }
                 });
@@ -147,7 +147,7 @@ impl Search {
 
     /// The first event of the time in a batch, from an offset on.
     fn pick(&self, batch: &Bytes, from: Offset) -> Option<Found> {
-        let records = decode(batch.clone(), &Limits::DEFAULT).ok()?;
+        let records = decode(outside_transaction(batch.clone()), &Limits::DEFAULT).ok()?;
         let mut times = records
             .map(|record| Found { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
         times.find(|found| found.timestamp >= self.time && found.offset >= from)

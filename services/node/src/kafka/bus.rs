@@ -10,7 +10,7 @@ use meridian_kafka::{
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Lane, NodeId, StreamId, TenantName, Timestamp};
-use meridian_wire::{ApiError, Message};
+use meridian_wire::{ApiError, Message, v1};
 
 use super::Parts;
 use super::views::Views;
@@ -140,19 +140,36 @@ impl Caller for NodeCaller {
         Ok(Published { first })
     }
 
+    fn may_publish(&self, stream: StreamId) -> bool {
+        self.guest.may_publish(stream)
+    }
+
+    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+        Box::pin(self.guest.transact(request)).await
+    }
+
     async fn extents(
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
     ) -> Result<Vec<Extent>, ApiError> {
         let extents = self.guest.extents(stream.id, since).await?.into_iter();
-        Ok(extents.map(|LaneExtent { lane, start, end, at }| Extent { lane, start, end, at }).collect())
+        Ok(extents
+            .map(|LaneExtent { lane, start, end, stable, at }| Extent { lane, start, end, stable, at })
+            .collect())
     }
 
     async fn read(&self, wanted: Vec<Wanted>) -> Vec<Result<Given, ApiError>> {
-        let part = |Wanted { lane, from, bytes }| LanePart { lane, from, bytes };
+        let part = |Wanted { lane, from, bytes, only_stable }| LanePart { lane, from, bytes, only_stable };
         let parts: Vec<LanePart> = wanted.into_iter().map(part).collect();
-        let given = |GivenLane { batches, start, end, held }| Given { batches, start, end, held };
+        let given = |GivenLane { batches, start, end, stable, aborted, held }| Given {
+            batches,
+            start,
+            end,
+            stable,
+            aborted,
+            held,
+        };
         self.guest.read(&parts).await.into_iter().map(|read| read.map(given)).collect()
     }
 

@@ -103,6 +103,7 @@ impl Clients {
         beside.spawn(gateway.clone().keep_samples());
         beside.spawn(gateway.clone().keep_queues_going());
         beside.spawn(gateway.clone().keep_logs_of_groups_short());
+        beside.spawn(gateway.clone().keep_transactions_ending());
         beside.spawn(gateway.clone().keep_looking_for_missed());
         let (routes, health) =
             routes(&gateway).await.map_err(|error| ServeError::Server(error.to_string()))?;

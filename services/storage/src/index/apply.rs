@@ -12,6 +12,7 @@ use meridian_types::{
 use super::kept::KeptRun;
 use super::row_cache::RowCache;
 use super::rows::{LaneFrame, LaneRow, OffsetsRow, PlacesRow, ROW_FRAMES, Row, TimeRow};
+use super::transactions::{TransactionStep, TransactionsRun};
 use super::{
     AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RememberedBatch, Usage, keys,
 };
@@ -26,6 +27,8 @@ pub struct FrameEffects {
     pub place: Place,
     /// The idempotent producer of its batch, if it has one.
     pub producer: Option<ProducerBatch>,
+    /// What its batch has to do with a transaction.
+    pub transaction: Option<TransactionStep>,
     /// The highest timestamp in its batch; without meaning for other kinds than Events.
     pub max_timestamp: Timestamp,
     /// The rows that it keeps, as [`KeptRow`](crate::KeptRow) has them; none, where its kind has none.
@@ -57,6 +60,7 @@ pub(super) struct Run<'a> {
     producers: BTreeMap<(Lane, ProducerId), ProducerState>,
     usage: BTreeMap<(TenantId, StreamId), Usage>,
     kept: KeptRun,
+    transactions: TransactionsRun,
     batch: Batch,
 }
 
@@ -88,6 +92,7 @@ impl<'a> Run<'a> {
             producers: BTreeMap::new(),
             usage: BTreeMap::new(),
             kept: KeptRun::default(),
+            transactions: TransactionsRun::default(),
             batch: Batch::default(),
         })
     }
@@ -111,6 +116,10 @@ impl<'a> Run<'a> {
             self.add_to_lane(frame)?;
             self.add_to_producer(frame)?;
             self.add_to_usage(header)?;
+            if let Some(step) = frame.transaction {
+                let at = (header.lane(), header.base_offset, header.hlc);
+                self.transactions.add(self.kv, at, step, &mut self.batch)?;
+            }
         }
         if let Some(payload) = &frame.kept {
             self.kept.add(seq, payload);
@@ -196,7 +205,21 @@ impl<'a> Run<'a> {
 
     /// Writes all rows and the mark. How many bytes of earlier frames are dead by them, in each file of the volume.
     pub fn write(self) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { kv, cache, shard, mark, first, places, lanes, producers, usage, kept, mut batch } = self;
+        let Self {
+            kv,
+            cache,
+            shard,
+            mark,
+            first,
+            places,
+            lanes,
+            producers,
+            usage,
+            kept,
+            transactions,
+            mut batch,
+        } = self;
+        transactions.write(&mut batch);
         let dead = kept.write(kv, shard, (first, &places), &mut batch)?;
         let mut seq = first;
         for places in places.chunks(ROW_FRAMES) {

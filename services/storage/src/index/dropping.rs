@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use super::dead_files::DeadBytes;
-use super::keys::{self, FORMAT, FORMAT_KEY, Family};
+use super::keys::{self, DROPPING_FORMAT, Family};
 use super::rows::{LaneRow, OffsetsRow, PlacesRow, ROW_FRAMES, Row, TimeRow};
-use super::typed::{located, stamp, stripe};
+use super::typed::{located, stripe};
 use super::{AppliedMark, Batch, Direction, Index, IndexError, KeyRange, LaneState, ProducerState};
 use crate::checkpoint::DroppedEnd;
 use crate::{Dropped, FRAME_HEADER_BYTES, FrameHeader, FrameKind, Place};
@@ -77,7 +77,7 @@ impl Index {
         if before <= known.start || known.start == known.end {
             return Ok(Trimmed::default());
         }
-        self.stamp_newest()?;
+        self.stamp_at_least(DROPPING_FORMAT)?;
         let mut cache = self.applying[stripe(known.shard)].lock();
         let Some(mut state) = self.lane(lane)? else { return Ok(Trimmed::default()) };
         let range = KeyRange::prefix(&keys::lane(lane));
@@ -118,6 +118,7 @@ impl Index {
         }
         state.dropped_bytes = state.dropped_bytes.saturating_add(trimmed.bytes);
         self.trim_times(lane, state.start, &mut batch)?;
+        self.trim_transactions(lane, (state.start, state.end), &mut batch)?;
         batch.put(LaneRow::FAMILY, keys::lane(lane), LaneRow::of(lane, &state).encode());
         self.count_dead(dead, now, &mut batch);
         cache.forget();
@@ -152,7 +153,7 @@ impl Index {
     /// # Errors
     /// The index cannot be read or written.
     pub fn settle(&self, shard: ShardId, settled: &Settled, now: Timestamp) -> Result<(), IndexError> {
-        self.stamp_newest()?;
+        self.stamp_at_least(DROPPING_FORMAT)?;
         let mut cache = self.applying[stripe(shard)].lock();
         let mut batch = Batch::default();
         // By their first frames, with their last ones.
@@ -230,7 +231,7 @@ impl Index {
     /// # Errors
     /// It does not; or the index cannot be read or written.
     pub fn skip(&self, shard: ShardId, run: &Dropped, place: Place) -> Result<Skipped, IndexError> {
-        self.stamp_newest()?;
+        self.stamp_at_least(DROPPING_FORMAT)?;
         let mut cache = self.applying[stripe(shard)].lock();
         let expected = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq).next();
         if run.first() != expected {
@@ -257,6 +258,7 @@ impl Index {
             if dropped.end <= state.end {
                 continue;
             }
+            self.lose_markers(lane, state.end, &mut batch)?;
             let events = dropped.end.0 - state.end.0;
             // Of those that were here before, the source has counted the bytes too.
             let part = u128::from(dropped.bytes) * u128::from(events.min(dropped.events));
@@ -289,15 +291,6 @@ impl Index {
         cache.forget();
         self.kv.write(batch)?;
         Ok(skipped)
-    }
-
-    /// Versions before this one cannot read what is written from now on.
-    pub(super) fn stamp_newest(&self) -> Result<(), IndexError> {
-        let format = FORMAT.to_le_bytes();
-        if self.kv.get(Family::Default, FORMAT_KEY)?.as_deref() != Some(&format[..]) {
-            stamp(&*self.kv, FORMAT)?;
-        }
-        Ok(())
     }
 
     /// All that the rows say which tell of any of these frames.

@@ -109,6 +109,7 @@ mod tests {
 
     fn apply(index: &Index, frames: &[Frame]) {
         let effects = |frame: &Frame| FrameEffects {
+            transaction: None,
             header: frame.header,
             place: place(frame),
             producer: None,

@@ -19,6 +19,10 @@
 //!                                         ‖ base offset u64 ‖ seq u64 ‖ hlc u64), oldest first
 //! cursors    kind u8 ‖ name             what the owner put there; of kind 2 the name is shard ‖ the key of a row that a frame keeps
 //!                                         ([`crate::KeptRow`]), and the value seq u64 of that frame ‖ the row's
+//!            6 ‖ lane                   v ‖ count u32 ‖ count × open transaction (producer u64 ‖ epoch i16 ‖ first offset u64 ‖ hlc u64)
+//!                                         ‖ count u8 ‖ count × last marker (producer u64 ‖ number i32)
+//!            7 ‖ lane ‖ offset u64      v ‖ first offset u64 ‖ stable offset u64 ‖ unknown u8, of a transaction that ended at that
+//!            ‖ producer id u64            offset and was not committed
 //! usage      tenant u32 ‖ stream u64    v ‖ events u64 ‖ bytes u64
 //!            ‖ shard
 //! marks      shard                      v ‖ seq u64 ‖ log epoch u32 ‖ hlc u64 ‖ chain 16 bytes
@@ -28,7 +32,7 @@
 //!   them that hold events of one lane. Which frames share a row is no matter, and differs after a crash. In format 1 each had a
 //!   row of its own (version 1: a place; events u32 ‖ shard number u16 ‖ seq u64 ‖ place); such rows are read, and stay.
 //! - A checkpoint ([`crate::checkpoint`]) has a row of its own. With the first frame that is dropped, or that keeps rows, the format
-//!   becomes 3.
+//!   becomes 3; with the first of a transaction 4.
 //! - `times` has a row only for a batch whose highest timestamp exceeds those of all batches before it in the lane. The
 //!   first batch that reaches a time is always such a batch, so the first row at or after the time names it.
 //! - `usage` is kept by shard, so that shards are applied side by side without a common row; it is summed when read.
@@ -41,7 +45,10 @@ use meridian_types::{
 use super::row_error::RowError;
 
 /// The newest format that this code knows. A higher one is refused before anything is written.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
+
+/// The format of an index that has dropped frames, or has rows that frames keep, and knows of no transaction.
+pub const DROPPING_FORMAT: u32 = 3;
 
 /// The format of an index that has dropped nothing yet, and has no rows that frames keep: the version before reads it.
 pub const WHOLE_FORMAT: u32 = 2;
@@ -51,6 +58,12 @@ pub const KEPT_ROWS: u8 = 2;
 
 /// The kind of the cursors that say what lies dead in a file of the volume.
 pub const DEAD_FILES: u8 = 4;
+
+/// The kind of the cursors that say which transactions are open in a lane.
+pub const OPEN_TRANSACTIONS: u8 = 6;
+
+/// The kind of those that tell of a transaction that was not committed.
+pub const ABORTED_TRANSACTIONS: u8 = 7;
 
 /// The key of the format, in [`Family::Default`].
 pub const FORMAT_KEY: &[u8] = b"format";
@@ -182,6 +195,28 @@ pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
     key.push(kind);
     key.extend_from_slice(name);
     key
+}
+
+/// `6 ‖ lane`: in `cursors`.
+pub fn open_transactions(of: Lane) -> Vec<u8> {
+    cursor(OPEN_TRANSACTIONS, &lane(of))
+}
+
+/// `7 ‖ lane`: the prefix of a lane's aborted transactions.
+pub fn aborted_in(of: Lane) -> Vec<u8> {
+    cursor(ABORTED_TRANSACTIONS, &lane(of))
+}
+
+/// `7 ‖ lane ‖ offset ‖ producer id`: in `cursors`.
+pub fn aborted(of: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
+    [&aborted_in(of)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
+}
+
+/// Reads the offset and the producer of that.
+pub fn parse_aborted(key: &[u8]) -> Result<(Offset, ProducerId), RowError> {
+    let (end, id) =
+        key.get(1 + LANE_BYTES..).and_then(|rest| rest.split_at_checked(8)).ok_or(RowError::Key)?;
+    Ok((Offset(parse_u64(end)?), ProducerId(parse_u64(id)?.cast_signed())))
 }
 
 /// Reads `shard`.

@@ -24,6 +24,8 @@ mod rocks;
 mod row_cache;
 mod row_error;
 mod rows;
+mod transactions;
+mod transactions_reading;
 mod typed;
 
 pub use apply::{FrameEffects, ProducerBatch};
@@ -36,6 +38,7 @@ pub use memory::MemoryKeyValue;
 pub use rocks::{RocksConfig, RocksKeyValue};
 pub use row_error::RowError;
 pub use rows::{AppliedMark, LaneState, Usage};
+pub use transactions::{Fate, Fates, OpenTransaction, TransactionStep};
 pub use typed::{CursorKind, Index, Located};
 
 pub use crate::producer_state::{PRODUCER_BATCHES, ProducerState, RememberedBatch};

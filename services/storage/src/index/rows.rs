@@ -232,7 +232,7 @@ impl Fields<'_> {
         Ok(*head)
     }
 
-    fn u8(&mut self) -> Result<u8, RowError> {
+    pub fn u8(&mut self) -> Result<u8, RowError> {
         Ok(self.array::<1>()?[0])
     }
 
@@ -240,19 +240,19 @@ impl Fields<'_> {
         self.array().map(u16::from_le_bytes)
     }
 
-    fn u32(&mut self) -> Result<u32, RowError> {
+    pub fn u32(&mut self) -> Result<u32, RowError> {
         self.array().map(u32::from_le_bytes)
     }
 
-    fn u64(&mut self) -> Result<u64, RowError> {
+    pub fn u64(&mut self) -> Result<u64, RowError> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn i16(&mut self) -> Result<i16, RowError> {
+    pub fn i16(&mut self) -> Result<i16, RowError> {
         self.array().map(i16::from_le_bytes)
     }
 
-    fn i32(&mut self) -> Result<i32, RowError> {
+    pub fn i32(&mut self) -> Result<i32, RowError> {
         self.array().map(i32::from_le_bytes)
     }
 }

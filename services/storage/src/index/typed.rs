@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp};
 use parking_lot::Mutex;
 
 use super::apply::{FrameEffects, Run};
 use super::dead_files::{DeadBytes, DeadFiles};
-use super::keys::{self, FORMAT, FORMAT_KEY, Family, StoredFormat, WHOLE_FORMAT};
+use super::keys::{self, DROPPING_FORMAT, FORMAT, FORMAT_KEY, Family, StoredFormat, WHOLE_FORMAT};
 use super::row_cache::RowCache;
 use super::rows::{LaneRow, OffsetsRow, PlacesRow, Row, TimeRow, places_row, read_row, read_rows};
 use super::{
@@ -34,6 +35,8 @@ pub struct Index {
     pub(super) dead: Mutex<DeadFiles>,
     /// What a crash would come back to, at least.
     checkpointed: Mutex<BTreeMap<ShardId, AppliedMark>>,
+    /// What is stamped, and held while that changes.
+    format: (AtomicU32, Mutex<()>),
 }
 
 /// A frame of a lane and where it lies.
@@ -96,7 +99,9 @@ impl Index {
             }
         }
         let dead = Mutex::new(DeadBytes::read_all(&*kv)?);
-        let index = Self { kv, applying: Default::default(), dead, checkpointed: Mutex::default() };
+        let stamped = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
+        let format = (AtomicU32::new(stamped.map_or(WHOLE_FORMAT, u32::from_le_bytes)), Mutex::default());
+        let index = Self { kv, applying: Default::default(), dead, checkpointed: Mutex::default(), format };
         // Nothing was written since the crash or the close, so all that is there is durable.
         *index.checkpointed.lock() = index.shards()?.into_iter().collect();
         Ok(index)
@@ -112,7 +117,10 @@ impl Index {
             return Ok(());
         }
         if frames.iter().any(|frame| frame.kept.is_some()) {
-            self.stamp_newest()?;
+            self.stamp_at_least(DROPPING_FORMAT)?;
+        }
+        if frames.iter().any(|frame| frame.transaction.is_some()) {
+            self.stamp_at_least(FORMAT)?;
         }
         let mut cache = self.applying[stripe(shard)].lock();
         let mut run = Run::after(&*self.kv, &mut cache, shard)?;
@@ -338,6 +346,24 @@ impl Index {
         Ok(())
     }
 
+    /// Whether a batch of a transaction was ever applied.
+    pub fn has_transactions(&self) -> bool {
+        self.format.0.load(Ordering::Acquire) >= FORMAT
+    }
+
+    /// Versions that do not know this format cannot read what is written from now on.
+    pub(super) fn stamp_at_least(&self, format: u32) -> Result<(), IndexError> {
+        let (stamped, stamping) = &self.format;
+        if stamped.load(Ordering::Acquire) < format {
+            let _alone = stamping.lock();
+            if stamped.load(Ordering::Acquire) < format {
+                stamp(&*self.kv, format)?;
+                stamped.store(format, Ordering::Release);
+            }
+        }
+        Ok(())
+    }
+
     fn lanes_in(&self, range: &KeyRange) -> Result<Vec<(Lane, LaneState)>, IndexError> {
         let rows = self.rows::<LaneRow, _>(range, Direction::Forward, usize::MAX, keys::parse_lane)?;
         Ok(rows.into_iter().map(|(lane, row)| (lane, row.into_state(lane))).collect())
@@ -375,7 +401,7 @@ impl Index {
 }
 
 /// Says durably which format is written from now on.
-pub(super) fn stamp(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
+fn stamp(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
     let mut batch = Batch::default();
     batch.put(Family::Default, FORMAT_KEY, format.to_le_bytes());
     kv.write(batch)?;

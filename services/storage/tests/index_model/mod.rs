@@ -119,7 +119,7 @@ impl Log {
         // Events come with times out of order, as clients have them.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
         let producer = self.rng.random_bool(0.7).then(|| self.producer(lane, events)).filter(|_| events > 0);
-        FrameEffects { header, place: self.place, producer, max_timestamp, kept: None }
+        FrameEffects { transaction: None, header, place: self.place, producer, max_timestamp, kept: None }
     }
 
     fn producer(&mut self, lane: Lane, events: u32) -> ProducerBatch {

@@ -49,6 +49,39 @@ impl Asked<'_> {
         Ok(v1::CommitResponse { lost: lost.into_iter().map(|partition| partition.0).collect() })
     }
 
+    /// Its member had the partitions when it named these positions, and nobody has begun to read them since: readers wait for transactions. This is
+    /// tried until it is done, so what can never be is left out.
+    pub(super) async fn commit_of_transaction(
+        &self,
+        request: &v1::CommitRequest,
+    ) -> Result<v1::CommitResponse, ApiError> {
+        let cursor = Cursor::from_bytes(&request.cursor)
+            .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
+        let mut notes = notes_of(&request.notes)?;
+        let ticket = {
+            let mut state = self.state()?;
+            if state.work.is_some() || self.active_elsewhere(&state).is_some() {
+                tracing::warn!(group = %self.id.name, "a transaction's positions are left out: the group is a work queue, or active in another region");
+                return Ok(v1::CommitResponse::default());
+            }
+            let (group, existed) =
+                self.group_or_new(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
+            if check_room(group, &notes).is_err() {
+                notes.clear();
+            }
+            let commit = Commit { holds: &[], cursor: &cursor, notes: &notes, may_go_back: true };
+            let changed = group.move_to(commit, |_| true, self.gateway.clock().now());
+            let rows =
+                changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
+            if !existed {
+                self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+            }
+            state.ticket = self.coordinator.keeper.keep(rows);
+            state.ticket
+        };
+        self.until_kept(ticket).await.map(|()| v1::CommitResponse::default())
+    }
+
     /// Each position takes room for good, so there are none but of regions that there are.
     fn check_writers(&self, cursor: &Cursor) -> Result<(), ApiError> {
         let state = self.gateway.catalog().state();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{
     BatchBuilder, BatchError, Codec, Event, Header, Limits, Producer, Record, Sequence, decode,
+    outside_transaction,
 };
 use meridian_coordination::queue::jobs::Place;
 use meridian_coordination::queue::letters::{Condemned, Letter, LetterBatch, letter_of, read_letter};
@@ -349,11 +350,13 @@ fn letters_in(
     let mut letters = Vec::new();
     for batch in batches {
         let (base, next, stored) = (batch.base, batch.next(), Hlc(batch.hlc).time());
-        if batch.events == 0 {
+        // Others may write to this stream too.
+        if batch.events == 0 || batch.is_hidden() {
             letters.push((next, None));
             continue;
         }
-        let records = decode(batch.batch, &Limits::DEFAULT).map_err(|error| damaged(lane, base, &error))?;
+        let records = decode(outside_transaction(batch.batch), &Limits::DEFAULT)
+            .map_err(|error| damaged(lane, base, &error))?;
         for (place, Record { event, .. }) in (1..).zip(records) {
             let behind = base.plus(place);
             if behind > from {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_batch::{Limits, decode};
+use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_coordination::queue::jobs::Place;
 use meridian_coordination::queue::{Content, set_apart};
 use meridian_types::limits::BATCH_BYTES;
@@ -153,10 +153,11 @@ fn pick(
     let mut picked = Vec::new();
     for batch in batches {
         let (base, hlc) = (batch.base, Hlc(batch.hlc));
-        if wanted.range(base..batch.next()).next().is_none() {
+        if wanted.range(base..batch.next()).next().is_none() || batch.is_hidden() {
             continue;
         }
-        let records = decode(batch.batch, &Limits::DEFAULT).map_err(|error| damaged(lane, base, &error))?;
+        let records = decode(outside_transaction(batch.batch), &Limits::DEFAULT)
+            .map_err(|error| damaged(lane, base, &error))?;
         for (place, record) in (0..).zip(records) {
             let offset = base.plus(place);
             if wanted.contains(&offset) {
@@ -195,7 +196,13 @@ mod tests {
                 builder.push(&Event { value: Some(Bytes::from(*value)), ..Event::default() }).unwrap();
             }
             let events = values.len() as u32;
-            LaneBatch { base: Offset(base), events, hlc: base, batch: builder.build().unwrap() }
+            LaneBatch {
+                base: Offset(base),
+                events,
+                hlc: base,
+                batch: builder.build().unwrap(),
+                fate: Default::default(),
+            }
         };
         let batches =
             vec![batch(10, &["a", "b", "c"]), LaneBatch::none_before(Offset(20)), batch(20, &["d"])];

@@ -4,6 +4,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc::Permit;
@@ -12,7 +13,7 @@ use v1::subscribe_response::Response as Out;
 
 use super::learn::KnownKeys;
 use super::{End, Subscription, signed};
-use crate::region::lane_read::{LaneBatch, LaneRead, damaged, read_with_room};
+use crate::region::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
 use crate::region::peers::PeerError;
 use crate::region::read_source::ReadSource;
 use crate::subscribe::delivered::Delivered;
@@ -25,8 +26,7 @@ use crate::transport::byte_budget::BytePermit;
 use crate::transport::response_stream::ResponseStream;
 
 /// Why offsets have no events.
-const NOT_KEPT: &str =
-    "retention, trimming, a full disk or a long absence: nobody in reach keeps these events any more";
+const NOT_KEPT: &str = "retention, trimming, a full disk or a long absence: nobody in reach keeps these events any more, or knows how their transaction has ended";
 /// How often a reader of single events gets a cursor: it cannot make one itself.
 const PLACE_EVERY: Duration = Duration::from_secs(1);
 /// An idle subscription sends a mark this often: many proxies cut streams that are silent for a minute.
@@ -259,12 +259,13 @@ impl Subscription {
         let (budget, limit) = (&gateway.budgets().delivery, self.read_at_once());
         let DueRead { lane, shard, from, source } = due;
         let read = || async move {
-            match source {
+            let read = match source {
                 ReadSource::At(node) => gateway.peers().read_lane(node, lane, from, limit as u64).await,
                 ReadSource::Here | ReadSource::Nowhere => {
                     gateway.read_here(lane, from, limit).await.map_err(PeerError::Refused)
                 }
-            }
+            };
+            read.map(committed)
         };
         let read = self.while_alive(out, read_with_room(budget, limit, read)).await?;
         match (read, source) {
@@ -348,7 +349,7 @@ impl Subscription {
         let from = due.from.max(gateway.first_untrimmed(lane));
         let (budget, limit) = (&gateway.budgets().delivery, self.read_at_once());
         while let Some(holder) = self.far.holder(lane, from, missing).cloned() {
-            let read = || gateway.peers().read_lane(holder.node, lane, from, limit as u64);
+            let read = || gateway.peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
             match self.while_alive(out, read_with_room(budget, limit, read)).await? {
                 Ok((mut batches, _, room)) => {
                     // The rest is read here.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{End, Subscription};
 use crate::gateway::Gateway;
 use crate::region::extents::Extent;
-use crate::region::lane_read::{LaneBatch, LaneRead, read_with_room};
+use crate::region::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
 use crate::subscribe::awaited_repairs::AwaitedRepairs;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::packing::Answers;
@@ -193,7 +193,7 @@ impl Learner {
             let newest = self.newest.clone();
             let noting = tokio::task::spawn_blocking(move || {
                 let mut newest = newest.lock();
-                let mut events = batches.into_iter().filter(|batch| batch.events > 0);
+                let mut events = batches.into_iter().filter(|batch| batch.events > 0 && !batch.is_hidden());
                 events.try_for_each(|batch| newest.note(lane, batch))
             });
             noting.await.map_err(|_| self.gateway.not_ready())??;
@@ -207,7 +207,7 @@ impl Learner {
         loop {
             match self.try_read(lane, from).await {
                 Ok((batches, _, room)) if !batches.is_empty() => return Ok((batches, room)),
-                // It is read at another node now, which is a little behind.
+                // It is read at another node now, which is a little behind; or a transaction is open there.
                 Ok(_) => tokio::time::sleep(AGAIN_AFTER).await,
                 Err(error) if error.reason == Reason::ShardUnreachable => {}
                 Err(error) if error.reason == Reason::Damaged && repairs.met(lane, Instant::now()) => {
@@ -230,7 +230,7 @@ impl Learner {
                 Ok((gateway.peers().read_lane(node, lane, from, limit as u64).await?, BTreeSet::new()))
             };
             let read = gateway.gather_all([shard], here, there).await?;
-            read.into_iter().next().ok_or_else(|| gateway.shard_unreachable(shard))
+            read.into_iter().next().map(committed).ok_or_else(|| gateway.shard_unreachable(shard))
         })
         .await
     }

@@ -1,0 +1,422 @@
+//! The transactions of Kafka's clients, as their coordinator has them. Pure: time comes in.
+//!
+//! In: what producers ask, the time, and that a transaction has ended everywhere. Out: answers, rows that the log must keep before anybody is told,
+//! and transactions that are decided. Must never change a decision, or let a producer go on once a newer one has its id.
+//!
+//! A row's key is kind 5 ‖ tenant u32 ‖ the transactional id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use meridian_storage::KeptRow;
+use meridian_types::TenantId;
+use meridian_wire::{Message as _, v1};
+use v1::stored_transaction::State;
+use v1::transaction_request::{Add, Ask, Init, Lingering};
+use v1::transaction_response::Refusal;
+use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
+
+use crate::group::Now;
+use crate::stored::row;
+
+/// What the keys of all rows begin with.
+pub const KEYS: [u8; 1] = [5];
+/// A tenant's transactions are coordinated where a group of this name would be.
+pub const COORDINATED_AS: &str = "transactions";
+/// The longest transactional id.
+pub const ID_BYTES: usize = 512;
+/// As Kafka's `transaction.max.timeout.ms`, and its `transactional.id.expiration.ms`.
+const TIMEOUT_MOST_MS: u32 = 15 * 60_000;
+const EXPIRES_MS: u64 = 7 * 24 * 3_600_000;
+/// Of a tenant. Beyond that the one that has been idle for longest is forgotten.
+const IDS: usize = 100_000;
+const ROW_BYTES: usize = 1 << 20;
+/// All open transactions of a coordinator.
+const OPEN_BYTES: usize = 64 << 20;
+/// Of an answer that lists ids.
+const LISTED_BYTES: usize = 2 << 20;
+const SUSPECTS: usize = 10_000;
+
+/// A transactional id, and whose.
+pub type Key = (TenantId, String);
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Transactions {
+    all: BTreeMap<Key, StoredTransaction>,
+    /// Those that are open: when their time is over, and how large their rows are.
+    open: BTreeMap<Key, (Instant, usize)>,
+    /// Those that are decided, and whether somebody sees to their end.
+    ending: BTreeMap<Key, bool>,
+    /// All others of each tenant, by when they were last used.
+    idle: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
+    /// Said once to be open in a lane that their producer's transaction does not name: producer, stream, partition, offset.
+    suspects: BTreeSet<(i64, u64, u32, u64)>,
+    /// Open in a lane, of producers that no id has.
+    orphans: Vec<StoredTransaction>,
+    rows: Vec<KeptRow>,
+}
+
+impl Transactions {
+    /// Takes a row that the log has kept. An open transaction has all its time again: clocks may differ.
+    pub fn restore(&mut self, row: &KeptRow, now: Now) {
+        let tenant =
+            row.key.get(KEYS.len()..).and_then(|rest| rest.first_chunk()).map(|id| u32::from_be_bytes(*id));
+        let stored =
+            StoredTransaction::decode(&row.value[..]).ok().filter(|stored| stored.producer.is_some());
+        if let (Some(tenant), Some(stored)) = (tenant, stored) {
+            self.place((TenantId(tenant), stored.id.clone()), stored, now);
+        }
+    }
+
+    /// Whether there is nothing to look after.
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Whether an id's transaction is decided, and has not ended everywhere.
+    pub fn is_ending(&self, key: &Key) -> bool {
+        self.ending.contains_key(key)
+    }
+
+    /// Answers, as soon as the log has kept [the rows](Self::take_rows).
+    pub fn ask(&mut self, tenant: TenantId, request: &TransactionRequest, now: Now) -> TransactionResponse {
+        let (key, mut answer) = ((tenant, request.id.clone()), TransactionResponse::default());
+        let done = match &request.ask {
+            Some(Ask::Init(init)) => {
+                self.init(key, request, init, now).map(|given| answer.producer = Some(given))
+            }
+            Some(Ask::Add(add)) => self.of(&key, request).and_then(|stored| self.add(key, stored, add, now)),
+            Some(Ask::Commit(commit)) => {
+                self.of(&key, request).and_then(|stored| self.end(key, stored, *commit, now))
+            }
+            Some(Ask::MovingGroup(group)) => {
+                answer.moving = self.moving(tenant, group);
+                Ok(())
+            }
+            Some(Ask::List(list)) => {
+                answer.listed = self.list(tenant, request, &list.ids);
+                Ok(())
+            }
+            Some(Ask::Lingering(lingering)) => {
+                self.look_at(tenant, request.producer.unwrap_or_default(), lingering, now);
+                Ok(())
+            }
+            None => Err(Refusal::WrongState),
+        };
+        answer.set_refusal(done.err().unwrap_or_default());
+        answer
+    }
+
+    fn init(
+        &mut self,
+        key: Key,
+        request: &TransactionRequest,
+        init: &Init,
+        now: Now,
+    ) -> Result<TransactionProducer, Refusal> {
+        if !(1..=TIMEOUT_MOST_MS).contains(&init.timeout_ms) {
+            return Err(Refusal::TimeoutTooLong);
+        }
+        let mut next = TransactionProducer { id: init.unused_producer, epoch: 0 };
+        let known = self.all.get(&key).cloned();
+        if let Some(known) = known.clone() {
+            if !may_touch(request, &known) {
+                return Err(Refusal::NotOwner);
+            }
+            let is_before = request.producer.is_some() && request.producer == known.before;
+            if request.producer.is_some() && request.producer != known.producer && !is_before {
+                return Err(Refusal::Fenced);
+            }
+            let current = known.producer.unwrap_or_default();
+            match known.state() {
+                // It did not hear the answer.
+                _ if is_before && !known.fences => return Ok(current),
+                State::Open => {
+                    self.fence(key, known, request.producer, now);
+                    return Err(Refusal::Ending);
+                }
+                State::Committing | State::Aborting => return Err(Refusal::Ending),
+                State::Unspecified | State::Committed | State::Aborted => {}
+            }
+            // One more is left to abort with.
+            if current.epoch + 1 < i32::from(i16::MAX) {
+                next = TransactionProducer { epoch: current.epoch + 1, ..current };
+            }
+        } else {
+            self.make_room(key.0);
+        }
+        let stored = StoredTransaction {
+            id: key.1.clone(),
+            owner: request.principal.clone(),
+            producer: Some(next),
+            before: request.producer,
+            timeout_ms: init.timeout_ms,
+            number: known.map_or(0, |known| known.number),
+            ..StoredTransaction::default()
+        };
+        self.change(key, stored, now);
+        Ok(next)
+    }
+
+    /// What is known of an id, if the producer that asks has it.
+    fn of(&self, key: &Key, request: &TransactionRequest) -> Result<StoredTransaction, Refusal> {
+        let id = |producer: Option<TransactionProducer>| producer.map(|producer| producer.id);
+        match self.all.get(key).filter(|known| id(known.producer) == id(request.producer)) {
+            None => Err(Refusal::UnknownProducer),
+            Some(known) if !may_touch(request, known) => Err(Refusal::NotOwner),
+            Some(known) if known.producer != request.producer || known.fences => Err(Refusal::Fenced),
+            Some(known) => Ok(known.clone()),
+        }
+    }
+
+    fn add(&mut self, key: Key, mut stored: StoredTransaction, add: &Add, now: Now) -> Result<(), Refusal> {
+        match stored.state() {
+            State::Committing | State::Aborting => return Err(Refusal::Ending),
+            // Positions come after their group was announced. These are late, and must not begin another one.
+            State::Unspecified | State::Committed | State::Aborted if !add.positions.is_empty() => {
+                return Err(Refusal::WrongState);
+            }
+            State::Unspecified | State::Committed | State::Aborted => begin(&mut stored, now),
+            State::Open => {}
+        }
+        let order = |lane: &v1::Lane| (lane.stream_id, lane.partition);
+        stored.lanes.extend(&add.lanes);
+        stored.lanes.sort_by_key(order);
+        stored.lanes.dedup();
+        add.positions.iter().for_each(|positions| merge(&mut stored.positions, positions));
+        let others: usize = self.open.values().map(|(_, bytes)| bytes).sum();
+        if stored.encoded_len() > ROW_BYTES || others > OPEN_BYTES {
+            return Err(Refusal::TooMuch);
+        }
+        self.change(key, stored, now);
+        Ok(())
+    }
+
+    fn end(
+        &mut self,
+        key: Key,
+        mut stored: StoredTransaction,
+        commit: bool,
+        now: Now,
+    ) -> Result<(), Refusal> {
+        match (stored.state(), commit) {
+            (State::Open, _) => {
+                stored.set_state(if commit { State::Committing } else { State::Aborting });
+                self.change(key, stored, now);
+                Ok(())
+            }
+            (State::Committing | State::Committed, true) | (State::Aborting | State::Aborted, false) => {
+                Ok(())
+            }
+            _ => Err(Refusal::WrongState),
+        }
+    }
+
+    /// Aborts in an epoch that nobody has: whatever the producer still sends is refused. As `before` it may ask for the next one.
+    fn fence(
+        &mut self,
+        key: Key,
+        mut stored: StoredTransaction,
+        before: Option<TransactionProducer>,
+        now: Now,
+    ) {
+        let current = stored.producer.unwrap_or_default();
+        let epoch = (current.epoch + 1).min(i16::MAX.into());
+        (stored.producer, stored.before, stored.fences) =
+            (Some(TransactionProducer { epoch, ..current }), before, true);
+        stored.set_state(State::Aborting);
+        self.change(key, stored, now);
+    }
+
+    /// A batch may come after its transaction's marker, and would hold up its lane's readers for ever. It takes two reports: the first may be from
+    /// just before the marker.
+    fn look_at(&mut self, tenant: TenantId, producer: TransactionProducer, lingering: &Lingering, now: Now) {
+        let Some(lane) = lingering.lane else { return };
+        let is_its =
+            |stored: &&StoredTransaction| stored.producer.is_some_and(|known| known.id == producer.id);
+        let known = self.of_tenant(tenant).find(is_its).cloned();
+        let will_end = |known: &StoredTransaction| {
+            known.lanes.contains(&lane) || self.is_ending(&(tenant, known.id.clone()))
+        };
+        if known.as_ref().is_some_and(will_end) {
+            return;
+        }
+        let suspect = (producer.id, lane.stream_id, lane.partition, lingering.first);
+        if !self.suspects.remove(&suspect) {
+            if self.suspects.len() >= SUSPECTS {
+                self.suspects.pop_first();
+            }
+            self.suspects.insert(suspect);
+            return;
+        }
+        let Some(mut stored) = known else {
+            let (producer, state) = (Some(producer), State::Aborting.into());
+            self.orphans.push(StoredTransaction {
+                producer,
+                state,
+                lanes: vec![lane],
+                ..StoredTransaction::default()
+            });
+            return;
+        };
+        if stored.state() != State::Open {
+            begin(&mut stored, now);
+        }
+        stored.lanes.push(lane);
+        let before = if stored.fences { stored.before } else { stored.producer };
+        self.fence((tenant, stored.id.clone()), stored, before, now);
+    }
+
+    fn of_tenant(&self, tenant: TenantId) -> impl Iterator<Item = &StoredTransaction> {
+        let from = self.all.range((tenant, String::new())..);
+        from.take_while(move |((of, _), _)| *of == tenant).map(|(_, stored)| stored)
+    }
+
+    fn moving(&self, tenant: TenantId, group: &str) -> Vec<v1::Lane> {
+        let keys = self.open.keys().chain(self.ending.keys()).filter(|key| key.0 == tenant);
+        let positions = keys.filter_map(|key| self.all.get(key)).flat_map(|stored| &stored.positions);
+        let lanes =
+            positions.filter(|positions| positions.group == group).flat_map(|positions| &positions.lanes);
+        lanes.filter_map(|position| position.lane).collect()
+    }
+
+    /// Those that are not through come first: an answer may have no room for all.
+    fn list(&self, tenant: TenantId, request: &TransactionRequest, ids: &[String]) -> Vec<StoredTransaction> {
+        let mut listed: Vec<&StoredTransaction> = match ids {
+            [] => self.of_tenant(tenant).collect(),
+            ids => ids.iter().filter_map(|id| self.all.get(&(tenant, id.clone()))).collect(),
+        };
+        listed.retain(|stored| may_touch(request, stored));
+        listed.sort_by_key(|stored| {
+            !matches!(stored.state(), State::Open | State::Committing | State::Aborting)
+        });
+        let shown = |stored: &StoredTransaction| {
+            let lanes = if ids.is_empty() { Vec::new() } else { stored.lanes.clone() };
+            StoredTransaction {
+                lanes,
+                positions: Vec::new(),
+                owner: String::new(),
+                id: stored.id.clone(),
+                ..*stored
+            }
+        };
+        let mut bytes = 0;
+        let has_room = |shown: &StoredTransaction| {
+            bytes += shown.encoded_len();
+            bytes <= LISTED_BYTES
+        };
+        listed.into_iter().map(shown).take_while(has_room).collect()
+    }
+
+    /// Aborts what takes too long, and forgets ids that nobody uses.
+    pub fn pass(&mut self, now: Now) {
+        let late =
+            self.open.iter().filter(|(_, (until, _))| *until <= now.instant).map(|(key, _)| key.clone());
+        for key in late.collect::<Vec<Key>>() {
+            if let Some(stored) = self.all.get(&key).cloned() {
+                let before = stored.producer;
+                self.fence(key, stored, before, now);
+            }
+        }
+        let expired = self.idle.iter().flat_map(|(tenant, ids)| {
+            let old = ids.iter().take_while(|(used, _)| used.saturating_add(EXPIRES_MS) <= now.time.0);
+            old.map(|(_, id)| (*tenant, id.clone()))
+        });
+        expired.collect::<Vec<Key>>().into_iter().for_each(|key| self.forget(&key));
+    }
+
+    /// Transactions that are decided, each once. When the log has kept the rows, their lanes and groups are to be told.
+    pub fn take_decided(&mut self) -> Vec<(Option<Key>, StoredTransaction)> {
+        let new = self
+            .ending
+            .iter_mut()
+            .filter_map(|(key, is_taken)| (!std::mem::replace(is_taken, true)).then_some(key));
+        let decided = new.filter_map(|key| Some((Some(key.clone()), self.all.get(key)?.clone())));
+        decided.chain(self.orphans.drain(..).map(|orphan| (None, orphan))).collect()
+    }
+
+    /// All lanes and groups of a decided transaction know it.
+    pub fn ended(&mut self, key: Key, now: Now) {
+        let Some(mut stored) = self.all.get(&key).filter(|_| self.is_ending(&key)).cloned() else { return };
+        stored.set_state(if stored.state() == State::Committing { State::Committed } else { State::Aborted });
+        (stored.lanes, stored.positions) = Default::default();
+        self.change(key, stored, now);
+    }
+
+    /// What the log is to keep of what has changed since the last call.
+    pub fn take_rows(&mut self) -> Vec<KeptRow> {
+        std::mem::take(&mut self.rows)
+    }
+
+    fn make_room(&mut self, tenant: TenantId) {
+        let oldest = self.idle.get(&tenant).filter(|ids| ids.len() >= IDS).and_then(BTreeSet::first);
+        if let Some((_, id)) = oldest.cloned() {
+            self.forget(&(tenant, id));
+        }
+    }
+
+    fn forget(&mut self, key: &Key) {
+        self.remove(key);
+        self.rows.push(KeptRow { key: key_of(key).into(), value: Bytes::new() });
+    }
+
+    fn change(&mut self, key: Key, mut stored: StoredTransaction, now: Now) {
+        stored.changed_ms = now.time.0;
+        self.rows.push(row(key_of(&key), &stored));
+        self.place(key, stored, now);
+    }
+
+    fn place(&mut self, key: Key, stored: StoredTransaction, now: Now) {
+        let until =
+            self.remove(&key).unwrap_or(now.instant + Duration::from_millis(stored.timeout_ms.into()));
+        match stored.state() {
+            State::Open => drop(self.open.insert(key.clone(), (until, stored.encoded_len()))),
+            State::Committing | State::Aborting => drop(self.ending.insert(key.clone(), false)),
+            State::Unspecified | State::Committed | State::Aborted => {
+                self.idle.entry(key.0).or_default().insert((stored.changed_ms, key.1.clone()));
+            }
+        }
+        self.all.insert(key, stored);
+    }
+
+    /// Takes an id out of all lists. When the time of its open transaction is over.
+    fn remove(&mut self, key: &Key) -> Option<Instant> {
+        if let (Some(known), Some(idle)) = (self.all.remove(key), self.idle.get_mut(&key.0)) {
+            idle.remove(&(known.changed_ms, known.id));
+        }
+        self.ending.remove(key);
+        self.open.remove(key).map(|(until, _)| until)
+    }
+}
+
+fn key_of((tenant, id): &Key) -> Vec<u8> {
+    [&KEYS[..], &tenant.0.to_be_bytes(), id.as_bytes()].concat()
+}
+
+fn may_touch(request: &TransactionRequest, stored: &StoredTransaction) -> bool {
+    request.is_privileged || stored.owner.is_empty() || stored.owner == request.principal
+}
+
+fn begin(stored: &mut StoredTransaction, now: Now) {
+    stored.set_state(State::Open);
+    (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.time.0);
+}
+
+/// The last word on a lane counts.
+fn merge(all: &mut Vec<v1::TransactionPositions>, new: &v1::TransactionPositions) {
+    let stream =
+        |of: &v1::TransactionPositions| of.lanes.first().and_then(|first| Some(first.lane?.stream_id));
+    match all.iter_mut().find(|known| known.group == new.group && stream(known) == stream(new)) {
+        Some(known) => {
+            known.lanes.retain(|old| new.lanes.iter().all(|position| position.lane != old.lane));
+            known.lanes.extend_from_slice(&new.lanes);
+        }
+        None => all.push(new.clone()),
+    }
+}
+
+#[cfg(test)]
+#[path = "transactions_tests.rs"]
+mod tests;

@@ -1,0 +1,75 @@
+//! Passes on what a guest wants of its transactions, if it may: it is to publish to their lanes, and consume as their groups.
+
+use meridian_access::Resource;
+use meridian_coordination::transactions::ID_BYTES;
+use meridian_metadata::catalog::TRANSACTIONS;
+use meridian_types::{StreamId, StreamName, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
+use v1::transaction_request::{Add, Ask};
+
+use super::guest::Guest;
+
+impl Guest {
+    /// Asks the coordinator of the guest's tenant's transactions. Who asks is filled in here.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED, STREAM_NOT_FOUND, INVALID_ARGUMENT; CATALOG_REFUSED: a node is too old; or the coordinator does not answer now.
+    pub async fn transact(
+        &self,
+        request: v1::TransactionRequest,
+    ) -> Result<v1::TransactionResponse, ApiError> {
+        self.transact_if_allowed(request).await.map_err(|error| self.0.publishes.refused(error))
+    }
+
+    async fn transact_if_allowed(
+        &self,
+        request: v1::TransactionRequest,
+    ) -> Result<v1::TransactionResponse, ApiError> {
+        let only_looks = matches!(request.ask, Some(Ask::MovingGroup(_) | Ask::List(_)));
+        let gateway = if only_looks { self.0.looks.begin()? } else { self.0.publishes.begin()? };
+        gateway.check_ready()?;
+        if only_looks && !gateway.knows_transactions() {
+            return Ok(v1::TransactionResponse::default());
+        }
+        if !only_looks && !(1..=ID_BYTES).contains(&request.id.len()) {
+            return Err(ApiError::new(
+                Reason::InvalidArgument,
+                format!("a transactional id has 1 to {ID_BYTES} bytes"),
+            ));
+        }
+        let name = gateway.own_tenant()?;
+        let tenant = gateway.catalog().state().tenant_named(&name).map_or(TenantId::DEFAULT, |row| row.id);
+        match &request.ask {
+            Some(Ask::Init(_)) => gateway.raise_feature_level(TRANSACTIONS).await?,
+            Some(Ask::Add(add)) => self.check_added(add)?,
+            Some(Ask::Commit(_) | Ask::MovingGroup(_) | Ask::List(_)) => {}
+            Some(Ask::Lingering(_)) | None => {
+                return Err(ApiError::new(Reason::Internal, "no client asks this"));
+            }
+        }
+        let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();
+        let is_privileged = gateway.sees(&Resource::Tenant(name));
+        gateway.ask_transactions(tenant, v1::TransactionRequest { principal, is_privileged, ..request }).await
+    }
+
+    /// Whether the guest may publish to a stream.
+    pub fn may_publish(&self, stream: StreamId) -> bool {
+        self.0.publishes.begin().and_then(|_| self.0.publishes.stream(stream)).is_ok()
+    }
+
+    fn check_added(&self, add: &Add) -> Result<(), ApiError> {
+        for lane in &add.lanes {
+            self.0.publishes.stream(StreamId(lane.stream_id))?;
+        }
+        let gateway = self.0.reads.begin()?;
+        for positions in &add.positions {
+            let group = StreamName::new(positions.group.as_str())
+                .map_err(|error| ApiError::new(Reason::BadName, format!("the group's name: {error}")))?;
+            let stream =
+                positions.lanes.first().and_then(|first| first.lane).map_or(0, |lane| lane.stream_id);
+            let row = self.0.looks.stream(StreamId(stream))?;
+            gateway.may(&Resource::Group(gateway.own_tenant()?, row.name.clone(), group))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,81 @@
+//! TxnOffsetCommit: positions that count once their transaction is committed. Whether the member still has the partitions is looked at now.
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::txn_offset_commit_request::TxnOffsetCommitRequestTopic;
+use kafka_protocol::messages::txn_offset_commit_response::{
+    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use kafka_protocol::messages::{OffsetCommitRequest, TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use meridian_wire::v1;
+use v1::transaction_request::{Add, Ask};
+
+use super::commit::{Asked, Positions};
+use crate::Caller;
+use crate::session::Session;
+use crate::transactions::Producer;
+
+/// Answers TxnOffsetCommit.
+pub(crate) async fn txn_offset_commit<C: Caller>(
+    session: &Session<C>,
+    _version: i16,
+    request: TxnOffsetCommitRequest,
+) -> TxnOffsetCommitResponse {
+    let (id, epoch) = (request.producer_id, request.producer_epoch);
+    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, knows_fenced: false };
+    let commit = OffsetCommitRequest::default()
+        .with_group_id(request.group_id.clone())
+        .with_generation_id_or_member_epoch(request.generation_id)
+        .with_member_id(request.member_id.clone())
+        .with_group_instance_id(request.group_instance_id.clone())
+        .with_topics(request.topics.iter().map(as_in_a_commit).collect());
+    let asked = Asked::of(session.caller(), &commit).await;
+    // Producers before version 3, and those that are given only the group's name, do not say which member they commit for.
+    let names_member = request.generation_id >= 0 || !request.member_id.is_empty();
+    let admitted = match asked.admit(session, names_member) {
+        // Its generation is right. Whoever gets its partitions next waits until the transaction has ended.
+        Err(ResponseError::RebalanceInProgress) => asked.admit(session, false),
+        admitted => admitted,
+    };
+    let added = match admitted {
+        Ok((name, _, all)) if !all.is_empty() => {
+            let positions =
+                all.iter().map(|positions| of_transaction(name.name.as_str(), positions)).collect();
+            producer.ask(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions })).await.map(drop)
+        }
+        Ok(_) => Ok(()),
+        // This is what producers know it by.
+        Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration),
+        Err(error) => Err(error),
+    };
+    let topics = asked.codes(|_| added.err()).map(|(name, partitions)| {
+        let partition = |(index, code)| {
+            TxnOffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
+        };
+        let partitions = partitions.into_iter().map(partition).collect();
+        TxnOffsetCommitResponseTopic::default().with_name(name).with_partitions(partitions)
+    });
+    TxnOffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+fn as_in_a_commit(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTopic {
+    let partitions = topic.partitions.iter().map(|partition| {
+        OffsetCommitRequestPartition::default()
+            .with_partition_index(partition.partition_index)
+            .with_committed_offset(partition.committed_offset)
+            .with_committed_metadata(partition.committed_metadata.clone())
+    });
+    OffsetCommitRequestTopic::default().with_name(topic.name.clone()).with_partitions(partitions.collect())
+}
+
+fn of_transaction(group: &str, positions: &Positions) -> v1::TransactionPositions {
+    let lanes = positions.lanes.iter().map(|(lane, (next, note))| v1::CommittedLane {
+        lane: Some((*lane).into()),
+        next: next.0,
+        note: note.clone(),
+        committed_ms: 0,
+    });
+    v1::TransactionPositions { group: group.to_owned(), lanes: lanes.collect() }
+}

@@ -1,0 +1,58 @@
+//! What producers are told of the bus's answers. What the bus decides is tested where it does, and with real clients.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use kafka_protocol::messages::{TopicName, TransactionalId};
+use kafka_protocol::protocol::StrBytes;
+use parking_lot::Mutex;
+
+use super::*;
+use crate::fake::{FakeBus, FakeCaller, TRANSACT};
+
+/// A session with a bus that refuses so, and what that was asked.
+fn session(refusal: Refusal) -> (Session<FakeCaller>, Arc<Mutex<Vec<v1::TransactionRequest>>>) {
+    let (bus, asked) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
+    bus.stream("orders", 2);
+    let noted = asked.clone();
+    bus.on(TRANSACT, move |request: v1::TransactionRequest| {
+        noted.lock().push(request);
+        Ok(v1::TransactionResponse { refusal: refusal.into(), ..v1::TransactionResponse::default() })
+    });
+    (Session::new(bus.caller(), Ipv4Addr::LOCALHOST.into(), Arc::default()), asked)
+}
+
+async fn add(session: &Session<FakeCaller>, topics: &[(&'static str, i32)]) -> Vec<Option<ResponseError>> {
+    let topic = |(name, partition): &(&'static str, i32)| {
+        let name = TopicName(StrBytes::from_static_str(name));
+        AddPartitionsToTxnTopic::default().with_name(name).with_partitions(vec![*partition])
+    };
+    let request = AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(TransactionalId(StrBytes::from_static_str("t")))
+        .with_v3_and_below_topics(topics.iter().map(topic).collect());
+    let topics = add_partitions(session, 3, request).await.results_by_topic_v3_and_below;
+    topics
+        .iter()
+        .map(|topic| ResponseError::try_from_code(topic.results_by_partition[0].partition_error_code))
+        .collect()
+}
+
+#[tokio::test]
+async fn all_partitions_are_added_or_none() {
+    let (session, asked) = session(Refusal::Unspecified);
+    let refused = add(&session, &[("orders", 0), ("orders", 2), ("eu.orders", 0), ("odrers", 0)]).await;
+    let (unknown, read_only) =
+        (ResponseError::UnknownTopicOrPartition, ResponseError::TopicAuthorizationFailed);
+    assert_eq!(refused, [ResponseError::OperationNotAttempted, unknown, read_only, unknown].map(Some));
+    assert!(asked.lock().is_empty());
+    assert_eq!(add(&session, &[("orders", 0), ("orders", 1)]).await, [None; 2]);
+    assert!(matches!(&asked.lock()[0].ask, Some(Ask::Add(add)) if add.lanes.len() == 2));
+}
+
+#[tokio::test]
+async fn a_fenced_producer_is_told_so_in_words_that_its_version_knows() {
+    let (session, _) = session(Refusal::Fenced);
+    for (version, error) in [(1, ResponseError::InvalidProducerEpoch), (2, ResponseError::ProducerFenced)] {
+        assert_eq!(end(&session, version, EndTxnRequest::default()).await.error_code, error.code());
+    }
+}

@@ -41,14 +41,15 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
         let (worker, done) =
             (client.queue_worker(STREAM, QUEUE, WorkerOptions::default().concurrency(1)), done.clone());
         stoppers.push(worker.stopper());
-        workers.spawn(worker.run(move |_| {
+        let work = move |_| {
             let done = done.clone();
             async move {
                 tokio::time::sleep(JOB).await;
                 done.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             }
-        }));
+        };
+        workers.spawn(async move { worker.run(work).await });
     }
     let took = until("all jobs are done", begun, || done.load(Ordering::Relaxed) == JOBS).await?;
     stoppers.iter().for_each(|stopper| stopper.stop());

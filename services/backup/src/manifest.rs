@@ -153,8 +153,11 @@ impl StreamEntry {
         self.lacking.iter().skip(from).map(|Lack { lane, first, next, reason }| {
             let region = regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
             format!(
-                "{}/{}: offsets {first} to {next} of partition {} from {region}: {reason}",
-                self.tenant, self.name, lane.partition
+                "{}/{}: offsets {first} to {} of partition {} from {region}: {reason}",
+                self.tenant,
+                self.name,
+                next.0.saturating_sub(1),
+                lane.partition
             )
         })
     }
@@ -278,7 +281,7 @@ mod tests {
     #[test]
     fn what_is_lacking_is_said_in_words() {
         let mut manifest = manifest();
-        let events = "default/orders: offsets 4 to 14 of partition 3 from us: gone";
+        let events = "default/orders: offsets 4 to 13 of partition 3 from us: gone";
         assert_eq!(manifest.lacking(), [events]);
         manifest.access = None;
         let access = "service accounts and grants: only an owner of the cluster may list them";

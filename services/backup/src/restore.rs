@@ -141,14 +141,20 @@ pub async fn plan(
 ) -> Result<Plan, BackupError> {
     let archive = Archive::open(place).await?;
     let mut manifest = archive.existing(wanted.backup).await?;
-    if let Some(name) = wanted.stream.as_ref().filter(|name| !manifest.has(name)) {
-        // It was deleted before the last backup, mostly.
+    // Nobody wants an empty stream back, unless he names its backup.
+    let has = |manifest: &Manifest, name: &str| {
+        let is_wanted = |entry: &StreamEntry| wanted.backup.is_some() || !by_partition(entry).is_empty();
+        manifest.streams.iter().any(|entry| entry.name == name && is_wanted(entry))
+    };
+    if let Some(name) = wanted.stream.as_ref().filter(|name| !has(&manifest, name)) {
+        // It was deleted before the last backup, mostly, and perhaps made again.
+        let lacks = if manifest.has(name) { "no events of stream" } else { "no stream" };
         let numbers = archive.numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
         let mut earlier = std::pin::pin!(archive.manifests(numbers));
         while let Some(earlier) = earlier.next().await {
-            if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| earlier.has(name)) {
+            if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| has(earlier, name)) {
                 return Err(BackupError::Input(format!(
-                    "backup {} in {} has no stream {name}, but backup {number} has it: add --backup {number}",
+                    "backup {} in {} has {lacks} {name}, but backup {number} has it: add --backup {number}",
                     manifest.number,
                     place.name()
                 )));

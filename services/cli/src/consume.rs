@@ -356,7 +356,9 @@ impl Printer {
         let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         eprintln!(
             "meridian: offsets {} to {} of partition {partition} from {region} are lost: {}",
-            gap.first, gap.next, gap.reason
+            gap.first,
+            gap.next.0.saturating_sub(1),
+            gap.reason
         );
         if !self.with_metadata {
             return Ok(());

@@ -165,7 +165,8 @@ pub async fn recover(args: Recover) -> Outcome {
                     stray.map_or_else(|| lane.origin.to_string(), |stray| stray.origin_region.clone());
                 let partition = lane.partition;
                 eprintln!(
-                    "meridian: offsets {first} to {next} of partition {partition} from {region} are lost: {}",
+                    "meridian: offsets {first} to {} of partition {partition} from {region} are lost: {}",
+                    next.0.saturating_sub(1),
                     gap.reason
                 );
                 left.take(lane, first, next);

@@ -164,7 +164,7 @@ fn going(lane: &KeptLane) -> u64 {
 
 /// `1,234 events in us, 200 events in eu`; none: nothing goes.
 fn losses(Asked { answers, silent }: &Asked) -> Option<String> {
-    let unknown = silent.iter().map(|region| format!("an unknown number in {region}"));
+    let unknown = silent.iter().map(|region| format!("perhaps some in {region} (it does not answer)"));
     let losses = answers.iter().filter_map(|answer| {
         let events: u64 = answer.lanes.iter().map(going).sum();
         (events > 0).then(|| format!("{} in {}", human::events(events), answer.region))

@@ -305,6 +305,11 @@ async fn update(args: Update) -> Outcome {
     let now = admin.get_stream_to(MANAGE, &args.stream).await;
     let now = near::stream(&admin, &args.stream, now).await?;
     let before = now.settings.unwrap_or_default();
+    for region in
+        args.remove_region_retention.iter().filter(|region| !before.region_retention.contains_key(*region))
+    {
+        eprintln!("meridian: stream {} has no retention of its own for a region {region}", args.stream);
+    }
     let settings = changed(before.clone(), &args);
     let kept = |of: &StreamSettings| (of.retention_ms, of.retention_bytes, of.region_retention.clone());
     if kept(&before) != kept(&settings) {

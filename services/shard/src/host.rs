@@ -108,6 +108,7 @@ pub struct ShardHost {
     hidden: bool,
     /// Set with the lock on the shards: one that is asked for later would be opened as if nothing were known of it.
     closed: AtomicBool,
+    drop_now: tokio::sync::Notify,
 }
 
 impl ShardHost {
@@ -157,6 +158,7 @@ impl ShardHost {
             promises,
             hidden,
             closed: AtomicBool::new(false),
+            drop_now: tokio::sync::Notify::new(),
         };
 
         let mut lanes: HashMap<ShardId, Lanes> = HashMap::new();
@@ -410,7 +412,7 @@ impl ShardHost {
         let dropping = Arc::new(Mutex::new(Dropping::new(config, reader, writer, keeping, when_full)));
         let mut look_after = config.every;
         loop {
-            tokio::time::sleep(look_after).await;
+            let _ = tokio::time::timeout(look_after, self.drop_now.notified()).await;
             let dropped = self.drop_once(&dropping, config, &mut look_after, &told).await;
             if let Err(error) = dropped {
                 match error {
@@ -421,6 +423,11 @@ impl ShardHost {
                 }
             }
         }
+    }
+
+    /// Has [`ShardHost::keep_dropping`] take its next look at once.
+    pub fn drop_now(&self) {
+        self.drop_now.notify_one();
     }
 
     async fn drop_once(

@@ -2,7 +2,8 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Write as _};
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::process::{Output, Stdio};
 use std::sync::{Arc, OnceLock};
@@ -72,13 +73,19 @@ struct Runner {
 fn check_program(name: &OsStr) -> Result<(), Failure> {
     let is_path = name.as_encoded_bytes().contains(&b'/');
     let folders = std::env::var_os("PATH").unwrap_or_default();
-    let is_there = if is_path {
-        Path::new(name).is_file()
-    } else {
-        std::env::split_paths(&folders).any(|folder| folder.join(name).is_file())
+    let mut files: Vec<PathBuf> = match is_path {
+        true => vec![name.into()],
+        false => std::env::split_paths(&folders).map(|folder| folder.join(name)).collect(),
     };
-    let why = || format!("there is no program {}: no event was taken", name.display());
-    if is_there { Ok(()) } else { Err(Failure::input(why())) }
+    files.retain(|file| file.is_file());
+    if files.iter().any(|file| file.metadata().is_ok_and(|of| of.permissions().mode() & 0o111 != 0)) {
+        return Ok(());
+    }
+    let why = match files.first() {
+        Some(file) => format!("{} is not executable (chmod +x)", file.display()),
+        None => format!("there is no program {}", name.display()),
+    };
+    Err(Failure::input(format!("{why}: no event was taken")))
 }
 
 pub async fn work(args: Work) -> Outcome {

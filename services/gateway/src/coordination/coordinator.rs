@@ -4,6 +4,7 @@
 //! into the log. Must never outlive a leadership, or go on after the log has refused something.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -109,12 +110,14 @@ pub(crate) struct Cell {
     pub taken: Notify,
     /// There is something new to look after.
     pub due: Notify,
+    /// Workers that wait for events.
+    pub waiting: AtomicUsize,
 }
 
 impl Default for Cell {
     fn default() -> Self {
-        let (free, taken, due) = Default::default();
-        Self { state: OnceCell::new(), changed: watch::Sender::new(()), free, taken, due }
+        let (free, taken, due, waiting) = Default::default();
+        Self { state: OnceCell::new(), changed: watch::Sender::new(()), free, taken, due, waiting }
     }
 }
 

@@ -7,6 +7,7 @@ mod standing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -595,6 +596,7 @@ impl Asked<'_> {
     }
 
     async fn delete(&self) -> Result<bool, ApiError> {
+        self.check_nobody_waits().await?;
         let before = {
             let mut state = self.state()?;
             self.unused(&mut state, "delete")?;
@@ -615,6 +617,22 @@ impl Asked<'_> {
         };
         self.until_kept(ticket).await?;
         Ok(true)
+    }
+
+    /// A worker that waits would make the queue anew, and handle the stream from its start. Of one that has just ended the node hears in a moment.
+    async fn check_nobody_waits(&self) -> Result<(), ApiError> {
+        let until = Instant::now() + Duration::from_secs(1);
+        while self.cell.waiting.load(Ordering::Relaxed) > 0 {
+            if Instant::now() >= until {
+                let message = format!(
+                    "workers wait for events of queue {}: stop them before you delete it",
+                    self.id.name
+                );
+                return Err(ApiError::new(Reason::GroupInUse, message));
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
     }
 
     /// The keys of what the log keeps of the group besides its own row.

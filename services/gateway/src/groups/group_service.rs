@@ -310,6 +310,14 @@ impl Groups {
             start if start.is_empty() => Cursor::start(row.id),
             start => cursor_of(&row, &start)?,
         };
+        // Dead letters that are to be tried anew lie before the cursor, and go with a reset. From the start they all come again.
+        let redriven = match self.0.ask_group(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await
+        {
+            Ok(Answer::Group(answer)) if after.lanes().any(|(_, next)| next.0 > 0) => {
+                answer.group.and_then(|group| group.queue_counts).map_or(0, |counts| counts.redriven)
+            }
+            _ => 0,
+        };
         let before = match self.0.ask_group(&id, after.to_bytes(), Ask::Reset(request)).await? {
             Answer::Before(before) => cursor_of(&row, &before)?,
             other => return Err(unexpected(&other)),
@@ -317,7 +325,7 @@ impl Groups {
         let extents = self.0.extents(row.id, self.0.shards_of_stream(&row), None).await?;
         let (again, skipped) = moved(&extents, &before, &after);
         let (before, after) = (before.to_bytes().into(), after.to_bytes().into());
-        Ok(v1::ResetGroupResponse { before, after, again, skipped })
+        Ok(v1::ResetGroupResponse { before, after, again, skipped: skipped + redriven })
     }
 
     async fn delete(&self, request: v1::DeleteGroupRequest) -> Result<v1::DeleteGroupResponse, ApiError> {

@@ -27,6 +27,11 @@ pub struct Keeping {
 }
 
 impl Catalog {
+    /// Whether nothing was trimmed since an earlier state.
+    pub fn has_trims_of(&self, before: &Self) -> bool {
+        self.trimmed.ptr_eq(&before.trimmed)
+    }
+
     /// What a region keeps of a stream. Of one that this copy of the catalog does not know yet: everything.
     pub fn keeping(&self, stream: StreamId, region: RegionId) -> Keeping {
         if self.feature_level < DROPS {

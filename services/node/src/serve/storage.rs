@@ -137,6 +137,21 @@ impl Storage {
             };
             async move { host.keep_dropping(config, keeping, when_full, told).await }
         });
+        flushing.spawn({
+            let (host, catalog) = (host.clone(), node.catalog.clone());
+            async move {
+                // What somebody has trimmed is given to no reader a moment later. Nor after a start: a new index has it all again.
+                let (mut changed, mut before) = (catalog.changed(), catalog.state());
+                host.drop_now();
+                while changed.changed().await.is_ok() {
+                    let state = catalog.state();
+                    if !state.has_trims_of(&before) {
+                        host.drop_now();
+                    }
+                    before = state;
+                }
+            }
+        });
         Ok(Self { host, writer, thread, flushing })
     }
 

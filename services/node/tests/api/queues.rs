@@ -411,3 +411,44 @@ async fn a_queue_has_no_members_and_a_consumer_group_no_workers() {
         assert!(error.message.contains(what), "{error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_is_not_deleted_under_a_worker_that_waits() {
+    let node = TestNode::start().await;
+    node.create("jobs", 1).await;
+    let waits = tokio::spawn(receive(queues(&node), wish("a")));
+    let get = || v1::GetGroupRequest { stream: Some(named("jobs")), group: "billing".into() };
+    until("the worker has made it", async || groups(&node).get_group(get()).await.is_ok()).await;
+    let request = || v1::DeleteGroupRequest { stream: Some(named("jobs")), group: "billing".into() };
+    let delete = async || groups(&node).delete_group(request()).await.map(drop).map_err(refusal);
+    assert_reason(delete().await, Reason::GroupInUse, "it would begin anew");
+    waits.abort();
+    until("the worker has ended", async || delete().await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_trimmed_comes_no_more_and_a_reset_counts_what_was_to_be_tried_anew() {
+    let node = TestNode::start().await;
+    let stream = node.create("jobs", 1).await.id;
+    node.fill("jobs", 0, &["first", "read ahead"]).await;
+    settle(queues(&node), &one(&node, wish("a")).await, Outcome::Done(true)).await.unwrap();
+    let mut before = Cursor::start(StreamId(stream));
+    before.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
+    let trim = v1::TrimStreamRequest { stream: Some(named("jobs")), before: before.to_bytes().into() };
+    node.streams().trim_stream(trim).await.unwrap();
+    node.fill("jobs", 0, &["new"]).await;
+    let new = one(&node, wish("a")).await;
+    assert_eq!(value(&new), b"new");
+
+    settle(queues(&node), &new, Outcome::Reject("no".into())).await.unwrap();
+    let redrive =
+        || v1::RedriveRequest { stream: Some(named("jobs")), group: "billing".into(), ..Default::default() };
+    until("it is tried anew", async || {
+        queues(&node).redrive(redrive()).await.unwrap().into_inner().redriven == 1
+    })
+    .await;
+    let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
+    let reset =
+        v1::ResetGroupRequest { stream: Some(named("jobs")), group: "billing".into(), to, dry_run: true };
+    assert_eq!(groups(&node).reset_group(reset).await.unwrap().into_inner().skipped, 1);
+}

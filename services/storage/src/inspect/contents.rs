@@ -64,7 +64,7 @@ pub struct ShardContents {
     pub bytes: u64,
     /// How often it was truncated.
     pub truncations: u64,
-    /// Frames that were stored again in the place of damaged ones.
+    /// Frames that were stored again: in the place of damaged ones, or out of a file that was to go.
     pub moved: u64,
     /// Whether the frame up to which the index has applied the log is the one that the index knows; none: it was not met.
     pub fits_index: Option<bool>,
@@ -84,6 +84,18 @@ pub struct LaneContents {
     pub start: Offset,
     /// The offset after the last one.
     pub end: Offset,
+}
+
+impl LaneContents {
+    /// Empty, where this frame begins.
+    fn before(header: &FrameHeader) -> Self {
+        Self {
+            shard: header.shard_id(),
+            tenant: header.tenant,
+            start: header.base_offset,
+            end: header.base_offset,
+        }
+    }
 }
 
 impl Contents {
@@ -164,6 +176,15 @@ impl Contents {
         }
         if is_moved {
             shard.moved += 1;
+            // The file that it stood in first may be gone, and then this is all that tells of it.
+            if shard.first == Seq::ZERO || header.seq < shard.first {
+                shard.first = header.seq;
+            }
+            if header.kind == FrameKind::Events {
+                let known = self.lanes.entry(header.lane()).or_insert(LaneContents::before(header));
+                (known.start, known.end) =
+                    (known.start.min(header.base_offset), known.end.max(header.next_offset()));
+            }
             return;
         }
         if header.seq <= shard.last {
@@ -182,9 +203,7 @@ impl Contents {
             return;
         }
         let lane = header.lane();
-        let (base, tenant) = (header.base_offset, header.tenant);
-        let known =
-            self.lanes.entry(lane).or_insert(LaneContents { shard: id, tenant, start: base, end: base });
+        let known = self.lanes.entry(lane).or_insert(LaneContents::before(header));
         // What is applied was committed, and is never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
             shard.tail.push_back((header.seq, lane, known.end));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use meridian_coordination::queue::jobs::Place;
@@ -25,11 +26,19 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// How often who waits looks whether the stream is there still.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Has another worker look for events when this one leaves, however it does.
+/// Counts a worker as waiting, and has another one look for events when it leaves, however it does.
 struct PassOn(Arc<Cell>);
+
+impl PassOn {
+    fn new(cell: &Arc<Cell>) -> Self {
+        cell.waiting.fetch_add(1, Ordering::Relaxed);
+        Self(cell.clone())
+    }
+}
 
 impl Drop for PassOn {
     fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
         self.0.free.notify_one();
     }
 }
@@ -52,7 +61,7 @@ impl Drop for Claim<'_> {
 impl Desk {
     /// Events for a worker, or none once its patience is over. The service has checked the request.
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
-        let _next = PassOn(self.cell.clone());
+        let _next = PassOn::new(&self.cell);
         let began = Instant::now();
         let until = began + Duration::from_millis(request.wait_ms);
         let wish = Wish {
@@ -117,15 +126,18 @@ impl Desk {
         let Contents { mut found, late, left } = read;
         let (mut events, mut bytes, mut gone, mut delayed) =
             (Vec::new(), 0, Vec::new(), BTreeMap::<Place, u64>::new());
-        let now = std::time::Instant::now();
+        let (now, mut trimmed) = (std::time::Instant::now(), BTreeMap::new());
         for Leased { place, number, tries, until, content } in leased {
             // Where the log was late another worker may have it by now.
             if left.contains(&place) || until <= now {
                 continue;
             }
-            let Some(content) = content.or_else(|| found.remove(&place)) else {
+            // It may have been read ahead before somebody trimmed it.
+            let is_trimmed = place.offset
+                < *trimmed.entry(place.lane).or_insert_with(|| self.gateway.first_untrimmed(place.lane));
+            let Some(content) = content.or_else(|| found.remove(&place)).filter(|_| !is_trimmed) else {
                 claim.leases.remove(&place);
-                if late.contains(&place.lane) {
+                if late.contains(&place.lane) && !is_trimmed {
                     delayed.insert(place, number);
                 } else {
                     gone.push((place, number));

@@ -337,7 +337,7 @@ function columnsOf(origins: Origins, onOpen: (item: EventItem) => void): Column<
           <Bytes bytes={item.event.value} />
         ) : (
           <State tone="bad">
-            offsets {count(item.first)} to {count(item.next)} are lost: {item.reason}
+            offsets {count(item.first)} to {count(item.next - 1n)} are lost: {item.reason}
           </State>
         ),
     },

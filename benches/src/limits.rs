@@ -46,14 +46,20 @@ pub struct SyncRate {
 impl Limits {
     /// Measures all of them in a folder, one after the other, each for `span`.
     pub fn measure(dir: &Path, span: Duration) -> Result<Self, BenchError> {
-        let path = dir.join("limits");
-        let file = zeroed(&path).map_err(io("write the file for measuring the disk"))?;
-        let disk = |bytes| sync_rate(&file, bytes, span).map_err(io("measure the disk"));
-        let disk = [disk(SIZES[0])?, disk(SIZES[1])?, disk(SIZES[2])?];
-        std::fs::remove_file(&path).map_err(io("remove the file for measuring the disk"))?;
+        let disk = disk(dir, span)?;
         let tcp = tcp_rate(span).map_err(io("measure the loopback"))?;
         Ok(Self { disk, tcp, copy: copy_rate(span), crc: crc_rate(span) })
     }
+}
+
+/// [`Limits::disk`] alone: the smallest writes first.
+pub fn disk(dir: &Path, span: Duration) -> Result<[SyncRate; 3], BenchError> {
+    let path = dir.join("limits");
+    let file = zeroed(&path).map_err(io("write the file for measuring the disk"))?;
+    let disk = |bytes| sync_rate(&file, bytes, span).map_err(io("measure the disk"));
+    let disk = [disk(SIZES[0])?, disk(SIZES[1])?, disk(SIZES[2])?];
+    std::fs::remove_file(&path).map_err(io("remove the file for measuring the disk"))?;
+    Ok(disk)
 }
 
 fn zeroed(path: &Path) -> std::io::Result<File> {

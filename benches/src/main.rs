@@ -13,6 +13,7 @@ mod jetstream;
 mod kafka;
 mod latency;
 mod limits;
+mod listener;
 mod load;
 mod machine;
 mod measure;
@@ -92,6 +93,10 @@ struct Args {
     /// kafka. With a number below 1 in such a part of the sizes.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["groups", "retention", "full", "quick", "case", "turns", "records"])]
     queues: Option<f64>,
+    /// Kafka's clients at one node's Kafka listener, beside one broker of Kafka, instead of the rows: connections, librdkafka, latency, tools. With a
+    /// number below 1 in such a part of the sizes.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    kafka: Option<f64>,
     /// Lists the rows.
     #[arg(long)]
     list: bool,
@@ -172,11 +177,12 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
-    if let Some(part) = args.retention.or(args.groups).or(args.queues) {
-        let page = match (args.groups, args.queues) {
-            (Some(_), _) => groups::measure(part, &args.only, dir).await?,
-            (None, Some(_)) => queues::measure(part, &args.only, dir).await?,
-            (None, None) => retention::measure(part, &args.only, dir).await?,
+    if let Some(part) = args.retention.or(args.groups).or(args.queues).or(args.kafka) {
+        let page = match (args.groups, args.queues, args.kafka) {
+            (Some(_), ..) => groups::measure(part, &args.only, dir).await?,
+            (_, Some(_), _) => queues::measure(part, &args.only, dir).await?,
+            (.., Some(_)) => Box::pin(listener::measure(part, &args.only, dir)).await?,
+            (None, None, None) => retention::measure(part, &args.only, dir).await?,
         };
         match &args.out {
             Some(path) => std::fs::write(path, page).map_err(io(format!("write {}", path.display())))?,
@@ -231,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_groups_and_queues_are_measured_whole_or_in_part() {
+    fn retention_groups_queues_and_kafka_are_measured_whole_or_in_part() {
         assert_eq!(args(&["--retention"]).retention, Some(1.0));
         let part = args(&["--retention", "0.01", "--only", "settling"]);
         assert_eq!((part.retention, part.only), (Some(0.01), vec!["settling".to_owned()]));
@@ -240,6 +246,8 @@ mod tests {
         assert!(Args::try_parse_from(["x", "--retention", "--groups"]).is_err());
         assert_eq!(args(&["--queues", "--only", "kafka"]).queues, Some(1.0));
         assert!(Args::try_parse_from(["x", "--queues", "--groups"]).is_err());
+        assert_eq!(args(&["--kafka", "0.1", "--only", "tools"]).kafka, Some(0.1));
+        assert!(Args::try_parse_from(["x", "--kafka", "--queues"]).is_err());
     }
 
     #[test]

@@ -321,7 +321,8 @@ impl Bench<'_> {
     }
 }
 
-fn outcome(
+/// What a load came to.
+pub fn outcome(
     spans: &Spans,
     place: Place,
     load: Publish,

@@ -19,6 +19,8 @@ const MOST_EVENTS: u64 = 1 << 28;
 pub struct Read {
     /// From when an event was due to when it was read, without the warm-up.
     pub lag: Latencies,
+    /// When the first one came, on the row's clock.
+    pub first: Duration,
     /// When the last one came, on the row's clock.
     pub last: Duration,
 }
@@ -28,6 +30,7 @@ impl Read {
     #[must_use]
     pub fn and(mut self, other: &Self) -> Self {
         self.lag.merge(&other.lag);
+        self.first = self.first.min(other.first);
         self.last = self.last.max(other.last);
         self
     }
@@ -78,7 +81,7 @@ pub async fn read(
     let ended = |_| BenchError::wrong("the row ended before its reader");
     let clock = clock.wait_for(Option::is_some).await.map_err(ended)?.unwrap_or_else(Clock::start);
     let mut seen = Seen::default();
-    let mut read = Read { lag: Latencies::new(), last: Duration::ZERO };
+    let mut read = Read { lag: Latencies::new(), first: Duration::MAX, last: Duration::ZERO };
     loop {
         let known = *total.borrow_and_update();
         if let Some(known) = known
@@ -112,6 +115,7 @@ fn take(
     let stamp = Stamp::of(value);
     let stamp = stamp.ok_or_else(|| BenchError::wrong("an event was read that is none of ours"))?;
     seen.add(stamp.index)?;
+    read.first = read.first.min(now);
     read.last = now;
     if stamp.due >= warm {
         read.lag.record(now.saturating_sub(stamp.due));

@@ -17,7 +17,7 @@ use crate::text;
 use crate::tools::Tools;
 
 /// Written and removed before anything is measured: cold memory of a virtual machine is slow memory.
-const WARM_UP_BYTES: u64 = 3 << 30;
+pub const WARM_UP_BYTES: u64 = 3 << 30;
 
 /// What is to be measured.
 #[derive(Debug)]

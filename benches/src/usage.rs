@@ -129,6 +129,14 @@ pub fn forget_peaks(nodes: &[Watched]) -> Result<(), BenchError> {
     })
 }
 
+/// The memory that a process takes now, in bytes.
+///
+/// # Errors
+/// /proc cannot be read.
+pub fn resident(pid: u32) -> Result<u64, BenchError> {
+    memory(&read(&format!("/proc/{pid}/status"))?, "VmRSS")
+}
+
 /// What a process has read of the disk since it began, in bytes; what was in the page cache does not count.
 ///
 /// # Errors
@@ -178,10 +186,14 @@ fn machine_ticks(stat: &str) -> Result<Machine, BenchError> {
 }
 
 fn peak_rss(status: &str) -> Result<u64, BenchError> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    memory(status, "VmHWM")
+}
+
+fn memory(status: &str, name: &str) -> Result<u64, BenchError> {
+    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")).and_then(|kib| kib.trim().parse().ok());
     kib.map(|kib: u64| kib * 1024)
-        .ok_or_else(|| BenchError::wrong("/proc/PID/status has no VmHWM; did a node end?"))
+        .ok_or_else(|| BenchError::wrong(format!("/proc/PID/status has no {name}; did a node end?")))
 }
 
 #[cfg(test)]
@@ -221,6 +233,7 @@ mod tests {
         let own = [Watched { name: "own".to_owned(), pid: std::process::id() }];
         let usage = Snapshot::take(&own).unwrap().usage(&own).unwrap();
         assert!(usage.peak_rss[0] > 0 && usage.nodes.len() == 1);
+        assert!(resident(std::process::id()).unwrap() > 1 << 20);
         assert!(read_of_disk(std::process::id()).unwrap() < 1 << 40);
     }
 }

@@ -1,8 +1,10 @@
 //! Apache Kafka beside Meridian: one node in each region, and MirrorMaker 2 at the second. Flows in: options, sites,
 //! events. Flows out: processes to watch, acknowledgements, events. Must never leave a process behind.
 
+mod broker;
 mod cluster;
 mod connect;
+mod perf_tests;
 mod publisher;
 mod reader;
 mod server;
@@ -15,6 +17,8 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
+pub use self::broker::Broker;
+pub use self::perf_tests::PerfTests;
 pub use self::publisher::{Mode, Publisher};
 pub use self::reader::Reader;
 pub use self::workers::Workers;
@@ -69,7 +73,7 @@ impl Kafka {
         let starting = sites.iter().map(|site| Cluster::start(site, options.flush, jars, &dir));
         let clusters = futures::future::try_join_all(starting).await?;
         let mirror = match (sites, &clusters[..]) {
-            ([_, site], [_, target]) => Some(Connect::start(site, target.address, jars, &dir).await?),
+            ([_, site], [_, target]) => Some(Connect::start(site, target.broker.address, jars, &dir).await?),
             ([_], _) => None,
             _ => return Err(BenchError::wrong("Kafka is run in one region or in two")),
         };
@@ -111,10 +115,11 @@ impl Kafka {
     /// What a cluster or MirrorMaker 2 says.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
-            cluster.create(stream).await?;
+            cluster.broker.create(stream).await?;
         }
         let (Some(mirror), [source, target]) = (&self.mirror, &self.clusters[..]) else { return Ok(()) };
-        let config = settings::mirror(self.options.tuned, source.address, target.address, stream);
+        let config =
+            settings::mirror(self.options.tuned, source.broker.address, target.broker.address, stream);
         mirror.prepare(stream, &config).await
     }
 
@@ -139,7 +144,7 @@ impl Kafka {
             mirror.remove(stream).await?;
         }
         for cluster in &self.clusters {
-            cluster.remove(stream).await?;
+            cluster.broker.remove(stream).await?;
         }
         Ok(())
     }
@@ -154,8 +159,7 @@ impl Kafka {
         mode: Mode,
         tally: Arc<Tally>,
     ) -> Result<Publisher, BenchError> {
-        let config = settings::publisher(self.options.tuned, mode, self.cluster(0)?.address);
-        Publisher::new(config, stream, tally).await
+        self.broker(0)?.publisher(stream, self.options.tuned, mode, tally).await
     }
 
     /// Reads all partitions of a topic from the beginning.
@@ -163,7 +167,7 @@ impl Kafka {
     /// # Errors
     /// What the client says.
     pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
-        Reader::new(&settings::reader(self.options.tuned, self.cluster(region)?.address), stream)
+        self.broker(region)?.reader(stream, self.options.tuned)
     }
 
     /// Workers of a share group of the first cluster, which is at that site. `jars` as in [`Kafka::start`].
@@ -182,7 +186,12 @@ impl Kafka {
             Tuned::Throughput => "batch_optimized",
         };
         let settings = (workers, acquire);
-        Workers::start(site, self.cluster(0)?.address, of, settings, jars, &self.dir)
+        Workers::start(site, self.broker(0)?.address, of, settings, jars, &self.dir)
+    }
+
+    /// Kafka's performance tools, run at that site. `jars` as in [`Kafka::start`].
+    pub fn perf_tests(&self, site: &Site, jars: &Path) -> PerfTests {
+        PerfTests::new(site, jars, &self.dir)
     }
 
     /// How many events a region holds of a topic.
@@ -190,7 +199,7 @@ impl Kafka {
     /// # Errors
     /// What the client says.
     pub async fn stored(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
-        self.cluster(region)?.stored(stream).await
+        self.broker(region)?.stored(stream).await
     }
 
     /// Waits until every cluster holds exactly so many.
@@ -231,8 +240,13 @@ impl Kafka {
         std::fs::remove_dir_all(&self.dir).map_err(io("remove Kafka's folder"))
     }
 
-    fn cluster(&self, region: usize) -> Result<&Cluster, BenchError> {
-        self.clusters.get(region).ok_or_else(|| BenchError::wrong(format!("there is no region {region}")))
+    /// A region's broker.
+    ///
+    /// # Errors
+    /// There is no such region.
+    pub fn broker(&self, region: usize) -> Result<&Broker, BenchError> {
+        let broker = self.clusters.get(region).map(|cluster| &cluster.broker);
+        broker.ok_or_else(|| BenchError::wrong(format!("there is no region {region}")))
     }
 }
 

@@ -30,6 +30,8 @@ pub const BROKER_HEAP: [&str; 2] = ["-Xmx1g", "-Xms1g"];
 pub const MIRROR_HEAP: [&str; 2] = ["-Xms256m", "-Xmx2g"];
 /// The heap of a share group's workers.
 pub const WORKERS_HEAP: [&str; 1] = ["-Xmx512m"];
+/// The heap of the performance tools, as their scripts set it, and the language in which their numbers are read here.
+pub const PERF_TEST: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
 /// Enough for a tool that runs for a second.
 pub const TOOL_HEAP: [&str; 1] = ["-Xmx256m"];
 

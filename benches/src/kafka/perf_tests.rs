@@ -1,0 +1,115 @@
+//! `kafka-producer-perf-test` and `kafka-consumer-perf-test`, at their defaults. Flows in: a broker and a topic. Flows out: the rate that the tool
+//! prints. Must never give a rate of another number of events than was asked for.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use tokio::time::timeout;
+
+use super::server::{PATIENCE, Server};
+use super::settings::{PERF_TEST, jvm};
+use crate::error::{BenchError, io};
+use crate::plan::VALUE_BYTES;
+use crate::site::Site;
+
+/// One in so many events is sent before the producer's rate counts: its own JVM is still compiling then.
+const UNCOUNTED: u64 = 4;
+
+/// Where the tools are, and run.
+pub struct PerfTests {
+    site: Site,
+    jars: PathBuf,
+    dir: PathBuf,
+}
+
+impl PerfTests {
+    /// In a folder that has the file of `settings::LOG4J`.
+    pub(super) fn new(site: &Site, jars: &Path, dir: &Path) -> Self {
+        Self { site: site.clone(), jars: jars.to_owned(), dir: dir.to_owned() }
+    }
+
+    /// Produces so many events, as fast as they go. How many a second.
+    ///
+    /// # Errors
+    /// Not all were acknowledged: with what the tool said.
+    pub async fn produce(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
+        let more =
+            format!("--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}", events / UNCOUNTED);
+        self.run("ProducerPerformance", (broker, topic, events), &more, produced).await
+    }
+
+    /// Consumes a topic of so many events, in a new group. How many a second, once it has joined that.
+    ///
+    /// # Errors
+    /// More or fewer came: with what the tool said.
+    pub async fn consume(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
+        self.run("ConsumerPerformance", (broker, topic, events), &format!("--group {topic}"), consumed).await
+    }
+
+    async fn run(
+        &self,
+        class: &'static str,
+        (broker, topic, events): (SocketAddr, &str, u64),
+        more: &str,
+        rate: fn(&str, u64) -> Option<f64>,
+    ) -> Result<f64, BenchError> {
+        let log = self.dir.join(format!("{class}.log"));
+        let mut command = self.site.command("java", &log)?;
+        command.args(jvm(&PERF_TEST, &self.dir, &self.jars, &format!("org.apache.kafka.tools.{class}")));
+        command.args(
+            format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {more}").split(' '),
+        );
+        let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
+        let mut tool = Server { name: class, child, log };
+        let ended = timeout(PATIENCE, tool.child.wait()).await;
+        let is_through = matches!(ended, Ok(Ok(status)) if status.success());
+        let said = std::fs::read_to_string(&tool.log).map_err(io("read what Kafka's tool said"))?;
+        rate(&said, events).filter(|_| is_through).ok_or_else(|| {
+            BenchError::wrong(format!(
+                "{class} did not handle {events} events at {broker}; it said:\n{}",
+                tool.said()
+            ))
+        })
+    }
+}
+
+/// The rate of the last summary, if the first is of all events. Of two the last leaves out the warm-up.
+fn produced(said: &str, events: u64) -> Option<f64> {
+    let mut summaries = said.lines().filter(|line| line.ends_with(" ms 99.9th."));
+    let whole = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
+    let (_, rest) = summaries.next_back().unwrap_or(whole).split_once(" records sent, ")?;
+    rest.split_once(" records/sec")?.0.parse().ok()
+}
+
+/// `fetch.nMsg.sec` of the line whose `data.consumed.in.nMsg` is all events.
+fn consumed(said: &str, events: u64) -> Option<f64> {
+    said.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
+        [_, _, _, _, read, _, _, _, _, rate] if read.parse() == Ok(events) => rate.parse().ok(),
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_producers_rate_is_that_after_its_warm_up_and_only_of_all_events() {
+        let times = "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
+        let meanwhile =
+            "400 records sent, 10.0 records/sec (0.01 MB/sec), 1.0 ms avg latency, 9.0 ms max latency.";
+        let whole = format!("{meanwhile}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {times}\n");
+        let both =
+            format!("{whole}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {times}\n");
+        assert_eq!((produced(&whole, 400), produced(&both, 400)), (Some(20.5), Some(30.25)));
+        assert_eq!([produced(&both, 401), produced(&both, 300), produced(meanwhile, 400)], [None; 3]);
+    }
+
+    #[test]
+    fn a_consumers_rate_leaves_out_its_joining_and_is_only_of_all_events() {
+        let said = "start.time, end.time, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, nMsg.sec, \
+                    rebalance.time.ms, fetch.time.ms, fetch.MB.sec, fetch.nMsg.sec\n\
+                    2026-01-01 00:00:00:000, 2026-01-01 00:00:02:000, 0.3906, 0.1953, 400, 200.0000, 1500, 500, 0.7813, 800.0000\n";
+        assert_eq!([400, 399, 401].map(|events| consumed(said, events)), [Some(800.0), None, None]);
+    }
+}

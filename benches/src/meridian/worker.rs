@@ -57,6 +57,7 @@ impl Worker {
                 max_events: TAKEN as u32,
                 wait_ms: WAIT.as_millis() as u64,
                 lease_ms: 0,
+                lanes: Vec::new(),
             };
             let leased = self.client.receive(request).await?.into_inner().events;
             if leased.is_empty() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::Sequence;
 use meridian_coordination::queue::jobs::Place;
+use meridian_coordination::queue::lanes::Lanes;
 use meridian_coordination::queue::letters::LetterBatch;
 use meridian_coordination::queue::redrive::{Driven, Part};
 use meridian_coordination::queue::rows::Restoring;
@@ -139,6 +140,7 @@ impl Workers {
             events: scene.rng.random_range(1..4),
             bytes: 1 << 20,
             lease: None,
+            lanes: Lanes::default(),
         };
         for leased in self.queue.take(&wish, scene.clocks()).0 {
             let (place, number, until) = (leased.place, leased.number, scene.time_of(leased.until));

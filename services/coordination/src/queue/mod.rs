@@ -9,6 +9,7 @@
 mod clock;
 pub mod jobs;
 mod keys;
+pub mod lanes;
 pub mod letters;
 mod progress;
 pub mod redrive;
@@ -28,6 +29,7 @@ use meridian_wire::v1;
 
 use self::jobs::{Job, Jobs, KeyHash, Place, Stand};
 use self::keys::Keys;
+use self::lanes::{Demand, Lanes, Line};
 use self::letters::{Condemned, LetterBatch, Letters};
 use self::progress::Progress;
 use self::seen::{MARKS_BYTES, Seen};
@@ -96,6 +98,7 @@ pub struct Wish {
     pub bytes: usize,
     /// None: as the settings say.
     pub lease: Option<Duration>,
+    pub lanes: Lanes,
 }
 
 /// An event that a worker has from now on.
@@ -187,15 +190,16 @@ pub struct Queue {
     turn: Lane,
     /// Lanes of which nothing is read for now, so that they are not in the way of others, and since when their next event waits.
     stuck: BTreeMap<Lane, Instant>,
+    demand: Demand,
     load: Load,
     jobs: Jobs,
     behind: BTreeMap<Place, Behind>,
     behind_bytes: usize,
     keys: Keys,
     /// What may go to a worker before anything that was never tried. Some may have gone otherwise since.
-    free: VecDeque<Place>,
+    free: Line,
     /// The same of what waited for its key, once there is room for it.
-    ready: VecDeque<Place>,
+    ready: Line,
     letters: Letters,
     /// The number of the last lease.
     last: u64,
@@ -215,13 +219,14 @@ impl Queue {
             filled: BTreeSet::new(),
             turn: Lane::default(),
             stuck: BTreeMap::new(),
+            demand: Demand::default(),
             load: Load::default(),
             jobs: Jobs::default(),
             behind: BTreeMap::new(),
             behind_bytes: 0,
             keys: Keys::default(),
-            free: VecDeque::new(),
-            ready: VecDeque::new(),
+            free: Line::default(),
+            ready: Line::default(),
             letters: Letters::default(),
             last: 0,
             touched: BTreeSet::new(),
@@ -326,6 +331,7 @@ impl Queue {
         let goes_on = |(lane, since): &(&Lane, &Instant)| {
             let reading = self.lanes.get(*lane);
             **since + self.settings.delay <= now.instant + READ_BEFORE
+                && self.demand.has(**lane)
                 && self.behind.len() < BEHIND / 2
                 && reading.is_none_or(|reading| reading.progress.has_room(reading.next))
         };
@@ -347,7 +353,7 @@ impl Queue {
         self.load.events >= AHEAD_EVENTS || self.load.bytes >= AHEAD_BYTES
     }
 
-    /// Forgets what was read ahead of a lane that cannot go on.
+    /// Forgets what was read ahead of a lane that cannot go on, or that no worker wants.
     fn set_aside(&mut self, lane: Lane, now: Now) {
         let Some(reading) = self.lanes.get_mut(&lane) else { return };
         let Some(first) = reading.ahead.front() else { return };
@@ -356,7 +362,7 @@ impl Queue {
         let is_behind = key.is_some_and(|key| self.keys.first(key).is_some());
         let is_full = !reading.progress.has_room(offset) || is_behind && self.behind.len() >= BEHIND;
         let since = reading.seen.since(offset, first.hlc, now);
-        if !is_full && since + self.settings.delay <= now.instant + WAITS_LONG {
+        if !is_full && self.demand.has(lane) && since + self.settings.delay <= now.instant + WAITS_LONG {
             return;
         }
         for content in reading.ahead.drain(..) {
@@ -371,9 +377,10 @@ impl Queue {
     /// Leases events to a worker. And when there may be more, where that is known.
     pub fn take(&mut self, wish: &Wish, now: Now) -> (Vec<Leased>, Option<Instant>) {
         self.pass(now);
+        self.demand.note(&wish.lanes, |lane| self.lanes.contains_key(lane), now.instant);
         let (mut leased, mut bytes, mut next_at) = (Vec::new(), 0, None);
         while leased.len() < wish.events && bytes < wish.bytes {
-            let found = match self.next_free() {
+            let found = match self.next_free(&wish.lanes) {
                 Some(place) => {
                     let behind = self.behind.remove(&place);
                     let key = behind.as_ref().map(|behind| behind.key);
@@ -381,7 +388,7 @@ impl Queue {
                     self.behind_bytes -= content.as_ref().map_or(0, Content::bytes);
                     Some((place, key, content))
                 }
-                None if self.jobs.has_room() => self.next_new(now, &mut next_at),
+                None if self.jobs.has_room() => self.next_new(&wish.lanes, now, &mut next_at),
                 None => None,
             };
             let Some((place, key, content)) = found else { break };
@@ -415,8 +422,8 @@ impl Queue {
     }
 
     /// The next event that was tried before, or waited for its key. What is under way already needs no room: otherwise a full queue would stand still.
-    fn next_free(&mut self) -> Option<Place> {
-        while let Some(place) = self.free.pop_front() {
+    fn next_free(&mut self, lanes: &Lanes) -> Option<Place> {
+        while let Some(place) = self.free.pop(lanes) {
             self.jobs.list(&place, false);
             let job = self.jobs.get(&place).filter(Job::is_free);
             if job.is_some_and(|job| self.has_turn(place, job.key)) {
@@ -424,7 +431,7 @@ impl Queue {
             }
         }
         while self.jobs.has_room()
-            && let Some(place) = self.ready.pop_front()
+            && let Some(place) = self.ready.pop(lanes)
         {
             let behind = self.behind.get(&place);
             if behind.is_some_and(|behind| self.has_turn(place, Some(behind.key))) {
@@ -441,6 +448,7 @@ impl Queue {
     /// The next event that was never tried, from one lane after the other. `next_at`: when there may be one.
     fn next_new(
         &mut self,
+        lanes: &Lanes,
         now: Now,
         next_at: &mut Option<Instant>,
     ) -> Option<(Place, Option<KeyHash>, Option<Content>)> {
@@ -448,7 +456,9 @@ impl Queue {
             let after = (Bound::Excluded(self.turn), Bound::Unbounded);
             let lane = *self.filled.range(after).next().or_else(|| self.filled.first())?;
             self.turn = lane;
-            if let Some(found) = self.next_of(lane, now, next_at) {
+            if lanes.have(lane)
+                && let Some(found) = self.next_of(lane, now, next_at)
+            {
                 return Some(found);
             }
         }
@@ -611,17 +621,16 @@ impl Queue {
     /// A worker may have it next.
     fn offer(&mut self, place: Place) {
         if self.behind.contains_key(&place) {
-            self.ready.push_back(place);
+            self.ready.push(place);
         } else if !self.jobs.list(&place, true) {
-            self.free.push_back(place);
+            self.free.push(place);
         }
     }
 
     /// Makes anew whose turn it is, and what may go to a worker.
     fn put_in_order(&mut self) {
         self.keys.clear();
-        self.free.clear();
-        self.ready.clear();
+        (self.free, self.ready) = Default::default();
         self.jobs.list_none();
         let is_ordered = self.settings.ordered_by_key;
         // Who is at work has its turn.
@@ -632,16 +641,16 @@ impl Queue {
                 }
                 let has_turn = !is_ordered || job.key.is_none_or(|key| self.keys.enter(key, place));
                 if has_turn && job.is_free() {
-                    self.free.push_back(place);
+                    self.free.push(place);
                 }
             }
         }
-        for place in &self.free {
-            self.jobs.list(place, true);
+        for place in self.free.iter() {
+            self.jobs.list(&place, true);
         }
         for (place, behind) in &self.behind {
             if !is_ordered || self.keys.enter(behind.key, *place) {
-                self.ready.push_back(*place);
+                self.ready.push(*place);
             }
         }
     }

@@ -16,6 +16,8 @@ use super::*;
 use crate::queue_settings::millis;
 use crate::stored::GroupId;
 
+mod named_lanes;
+
 const STREAM: StreamId = StreamId(7);
 const DEAD: StreamId = StreamId(8);
 
@@ -70,7 +72,7 @@ fn arrive_at(queue: &mut Queue, first: u64, count: usize, stored_ms: u64, now: N
 }
 
 fn wish(worker: &str, events: usize) -> Wish {
-    Wish { worker: worker.into(), events, bytes: 1 << 20, lease: None }
+    Wish { worker: worker.into(), events, bytes: 1 << 20, lease: None, lanes: Lanes::default() }
 }
 
 fn take(queue: &mut Queue, events: usize, now: Now) -> Vec<Leased> {

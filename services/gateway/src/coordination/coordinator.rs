@@ -21,6 +21,7 @@ use tokio::sync::{Notify, OnceCell, watch};
 use super::keeper::{KEPT_WITHIN, Keeper, NotKept, Ticket};
 use super::last_stored::LastStored;
 use super::memory::{Memory, Share, memory_of};
+use super::waiters::Waiters;
 
 /// How often it is looked whose session is over.
 const TICK: Duration = Duration::from_millis(250);
@@ -104,8 +105,8 @@ pub(crate) struct Cell {
     pub state: OnceCell<Mutex<State>>,
     /// Told whenever anything has changed of who has what.
     pub changed: watch::Sender<()>,
-    /// A worker may find an event now. Tells one who waits; that one tells the next.
-    pub free: Notify,
+    /// A worker may find an event now.
+    pub free: Waiters,
     /// Workers have taken what was read ahead.
     pub taken: Notify,
     /// There is something new to look after.

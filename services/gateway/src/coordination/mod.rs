@@ -8,3 +8,4 @@ pub(crate) mod keeper;
 pub(crate) mod last_stored;
 pub(crate) mod memory;
 pub(crate) mod outlooks;
+pub(crate) mod waiters;

@@ -55,6 +55,7 @@ impl Call {
             | "/meridian.v1.GroupService/CreateGroup"
             | "/meridian.v1.GroupService/ResetGroup"
             | "/meridian.v1.QueueService/PutQueue"
+            | "/meridian.v1.QueueService/Receive"
             // What became of a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::Cursor,
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,

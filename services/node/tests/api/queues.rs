@@ -37,6 +37,7 @@ fn wish(worker: &str) -> v1::ReceiveRequest {
         max_events: 1,
         wait_ms: PATIENT,
         lease_ms: 0,
+        lanes: Vec::new(),
     }
 }
 

@@ -319,7 +319,9 @@ type ReceiveRequest struct {
 	// How long the answer may wait for the first event, at most 20 s; 0: it comes at once.
 	WaitMs uint64 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// How long these are leased; 0: as the queue's settings say.
-	LeaseMs       uint64 `protobuf:"varint,6,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	LeaseMs uint64 `protobuf:"varint,6,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	// Only events of these lanes; none: of all. Those of a lane that no worker asks for wait, and count as lag. Older nodes give all the same.
+	Lanes         []*Lane `protobuf:"bytes,7,rep,name=lanes,proto3" json:"lanes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -394,6 +396,13 @@ func (x *ReceiveRequest) GetLeaseMs() uint64 {
 		return x.LeaseMs
 	}
 	return 0
+}
+
+func (x *ReceiveRequest) GetLanes() []*Lane {
+	if x != nil {
+		return x.Lanes
+	}
+	return nil
 }
 
 type ReceiveResponse struct {
@@ -1264,7 +1273,7 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\r_start_cursor\"d\n" +
 	"\x10PutQueueResponse\x126\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1a.meridian.v1.QueueSettingsR\bsettings\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"\xc1\x01\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\"\xea\x01\n" +
 	"\x0eReceiveRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -1272,7 +1281,8 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"max_events\x18\x04 \x01(\rR\tmaxEvents\x12\x17\n" +
 	"\await_ms\x18\x05 \x01(\x04R\x06waitMs\x12\x19\n" +
-	"\blease_ms\x18\x06 \x01(\x04R\aleaseMs\"C\n" +
+	"\blease_ms\x18\x06 \x01(\x04R\aleaseMs\x12'\n" +
+	"\x05lanes\x18\a \x03(\v2\x11.meridian.v1.LaneR\x05lanes\"C\n" +
 	"\x0fReceiveResponse\x120\n" +
 	"\x06events\x18\x01 \x03(\v2\x18.meridian.v1.LeasedEventR\x06events\"\xbd\x01\n" +
 	"\vLeasedEvent\x12\x14\n" +
@@ -1395,34 +1405,35 @@ var file_meridian_v1_queues_proto_depIdxs = []int32{
 	1,  // 1: meridian.v1.PutQueueRequest.settings:type_name -> meridian.v1.QueueSettings
 	1,  // 2: meridian.v1.PutQueueResponse.settings:type_name -> meridian.v1.QueueSettings
 	17, // 3: meridian.v1.ReceiveRequest.stream:type_name -> meridian.v1.StreamRef
-	6,  // 4: meridian.v1.ReceiveResponse.events:type_name -> meridian.v1.LeasedEvent
-	18, // 5: meridian.v1.LeasedEvent.lane:type_name -> meridian.v1.Lane
-	19, // 6: meridian.v1.LeasedEvent.event:type_name -> meridian.v1.StoredEvent
-	17, // 7: meridian.v1.SettleRequest.stream:type_name -> meridian.v1.StreamRef
-	8,  // 8: meridian.v1.SettleRequest.settlements:type_name -> meridian.v1.Settlement
-	9,  // 9: meridian.v1.Settlement.give_back:type_name -> meridian.v1.GiveBack
-	11, // 10: meridian.v1.SettleResponse.leases:type_name -> meridian.v1.SettledLease
-	20, // 11: meridian.v1.SettledLease.error:type_name -> meridian.v1.Error
-	17, // 12: meridian.v1.GetQueuedEventRequest.stream:type_name -> meridian.v1.StreamRef
-	18, // 13: meridian.v1.GetQueuedEventRequest.lane:type_name -> meridian.v1.Lane
-	0,  // 14: meridian.v1.GetQueuedEventResponse.state:type_name -> meridian.v1.GetQueuedEventResponse.State
-	18, // 15: meridian.v1.GetQueuedEventResponse.behind_lane:type_name -> meridian.v1.Lane
-	17, // 16: meridian.v1.RedriveRequest.stream:type_name -> meridian.v1.StreamRef
-	2,  // 17: meridian.v1.QueueService.PutQueue:input_type -> meridian.v1.PutQueueRequest
-	4,  // 18: meridian.v1.QueueService.Receive:input_type -> meridian.v1.ReceiveRequest
-	7,  // 19: meridian.v1.QueueService.Settle:input_type -> meridian.v1.SettleRequest
-	12, // 20: meridian.v1.QueueService.GetQueuedEvent:input_type -> meridian.v1.GetQueuedEventRequest
-	14, // 21: meridian.v1.QueueService.Redrive:input_type -> meridian.v1.RedriveRequest
-	3,  // 22: meridian.v1.QueueService.PutQueue:output_type -> meridian.v1.PutQueueResponse
-	5,  // 23: meridian.v1.QueueService.Receive:output_type -> meridian.v1.ReceiveResponse
-	10, // 24: meridian.v1.QueueService.Settle:output_type -> meridian.v1.SettleResponse
-	13, // 25: meridian.v1.QueueService.GetQueuedEvent:output_type -> meridian.v1.GetQueuedEventResponse
-	15, // 26: meridian.v1.QueueService.Redrive:output_type -> meridian.v1.RedriveResponse
-	22, // [22:27] is the sub-list for method output_type
-	17, // [17:22] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	18, // 4: meridian.v1.ReceiveRequest.lanes:type_name -> meridian.v1.Lane
+	6,  // 5: meridian.v1.ReceiveResponse.events:type_name -> meridian.v1.LeasedEvent
+	18, // 6: meridian.v1.LeasedEvent.lane:type_name -> meridian.v1.Lane
+	19, // 7: meridian.v1.LeasedEvent.event:type_name -> meridian.v1.StoredEvent
+	17, // 8: meridian.v1.SettleRequest.stream:type_name -> meridian.v1.StreamRef
+	8,  // 9: meridian.v1.SettleRequest.settlements:type_name -> meridian.v1.Settlement
+	9,  // 10: meridian.v1.Settlement.give_back:type_name -> meridian.v1.GiveBack
+	11, // 11: meridian.v1.SettleResponse.leases:type_name -> meridian.v1.SettledLease
+	20, // 12: meridian.v1.SettledLease.error:type_name -> meridian.v1.Error
+	17, // 13: meridian.v1.GetQueuedEventRequest.stream:type_name -> meridian.v1.StreamRef
+	18, // 14: meridian.v1.GetQueuedEventRequest.lane:type_name -> meridian.v1.Lane
+	0,  // 15: meridian.v1.GetQueuedEventResponse.state:type_name -> meridian.v1.GetQueuedEventResponse.State
+	18, // 16: meridian.v1.GetQueuedEventResponse.behind_lane:type_name -> meridian.v1.Lane
+	17, // 17: meridian.v1.RedriveRequest.stream:type_name -> meridian.v1.StreamRef
+	2,  // 18: meridian.v1.QueueService.PutQueue:input_type -> meridian.v1.PutQueueRequest
+	4,  // 19: meridian.v1.QueueService.Receive:input_type -> meridian.v1.ReceiveRequest
+	7,  // 20: meridian.v1.QueueService.Settle:input_type -> meridian.v1.SettleRequest
+	12, // 21: meridian.v1.QueueService.GetQueuedEvent:input_type -> meridian.v1.GetQueuedEventRequest
+	14, // 22: meridian.v1.QueueService.Redrive:input_type -> meridian.v1.RedriveRequest
+	3,  // 23: meridian.v1.QueueService.PutQueue:output_type -> meridian.v1.PutQueueResponse
+	5,  // 24: meridian.v1.QueueService.Receive:output_type -> meridian.v1.ReceiveResponse
+	10, // 25: meridian.v1.QueueService.Settle:output_type -> meridian.v1.SettleResponse
+	13, // 26: meridian.v1.QueueService.GetQueuedEvent:output_type -> meridian.v1.GetQueuedEventResponse
+	15, // 27: meridian.v1.QueueService.Redrive:output_type -> meridian.v1.RedriveResponse
+	23, // [23:28] is the sub-list for method output_type
+	18, // [18:23] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_queues_proto_init() }

@@ -6,8 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use meridian_coordination::queue::jobs::Place;
+use meridian_coordination::queue::lanes::Lanes;
 use meridian_coordination::queue::{Leased, Outcome, Wish};
 use meridian_coordination::queue_settings::millis;
+use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
@@ -39,7 +41,7 @@ impl PassOn {
 impl Drop for PassOn {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.0.free.notify_one();
+        self.0.free.pass_on();
     }
 }
 
@@ -69,8 +71,10 @@ impl Desk {
             events: request.max_events.max(1) as usize,
             bytes: ANSWER_BYTES,
             lease: (request.lease_ms > 0).then(|| Duration::from_millis(request.lease_ms)),
+            lanes: Lanes(request.lanes.iter().map(Lane::try_from).collect::<Result<_, _>>()?),
         };
         loop {
+            let news = self.cell.free.notified(wish.lanes.are_all());
             self.begin(true)?;
             let ((leased, next_at, has_caught_up), ticket) = self.change(|work, now| {
                 let (leased, next_at) = work.queue.take(&wish, now);
@@ -79,7 +83,7 @@ impl Desk {
             if !leased.is_empty() {
                 self.cell.taken.notify_one();
                 // The next worker need not wait until this one has its events.
-                self.cell.free.notify_one();
+                self.cell.free.pass_on();
                 let events = self.deliver(leased, ticket).await?;
                 if !events.is_empty() {
                     return Ok(v1::ReceiveResponse { events });
@@ -98,7 +102,7 @@ impl Desk {
             }
             let wake = next_at.map_or(until, |at| until.min(at.into())).min(Instant::now() + LOOK_EVERY);
             tokio::select! {
-                () = self.cell.free.notified() => {}
+                () = news => {}
                 () = tokio::time::sleep_until(wake) => {}
                 () = self.gateway.until_draining() => {}
             }

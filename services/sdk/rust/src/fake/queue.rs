@@ -159,7 +159,10 @@ impl Queue {
         let most = (request.max_events as usize).clamp(1, MOST);
         let mut keys = HashSet::new();
         let mut leased = Vec::new();
-        for queued in self.events.values_mut().filter(|queued| !queued.is_dead()) {
+        let is_asked = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
+        for queued in
+            self.events.values_mut().filter(|queued| !queued.is_dead() && is_asked(queued.lane.into()))
+        {
             if leased.len() == most {
                 break;
             }

@@ -255,6 +255,7 @@ impl Calls {
                 max_events: u32::try_from(most).unwrap_or(u32::MAX),
                 wait_ms: millis(wait),
                 lease_ms: self.lease_ms,
+                lanes: Vec::new(),
             };
             async move { queues(channel).receive(request).await }
         };

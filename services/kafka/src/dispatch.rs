@@ -147,6 +147,13 @@ handlers! {
     DeleteGroups => groups::delete_groups,
     ConsumerGroupHeartbeat => groups::consumer_group_heartbeat,
     ConsumerGroupDescribe => groups::consumer_group_describe,
+    ShareGroupHeartbeat => groups::share_group_heartbeat,
+    ShareGroupDescribe => groups::share_group_describe,
+    ShareFetch => groups::share_fetch,
+    ShareAcknowledge => groups::share_acknowledge,
+    DescribeShareGroupOffsets => groups::describe_share_group_offsets,
+    AlterShareGroupOffsets => groups::alter_share_group_offsets,
+    DeleteShareGroupOffsets => groups::delete_share_group_offsets,
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::bus::Caller;
 use crate::coordinator::Groups;
+use crate::coordinator::share::Opened;
 use crate::fetch_sessions::Sessions;
 
 /// What a handler is given beside the request. There is one for each request.
@@ -20,6 +21,7 @@ pub(crate) struct Session<C: Caller> {
     client_id: StrBytes,
     address: IpAddr,
     fetches: Arc<Mutex<Sessions>>,
+    shares: Arc<Opened<C>>,
     groups: Arc<Groups<C>>,
     held: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
 }
@@ -28,7 +30,8 @@ impl<C: Caller> Session<C> {
     /// The first one of a connection whose client was let in.
     pub fn new(caller: C, address: IpAddr, groups: Arc<Groups<C>>) -> Self {
         let (client_id, fetches, held) = (StrBytes::new(), Arc::default(), Mutex::default());
-        Self { caller, client_id, address, fetches, groups, held }
+        let shares = Arc::new(Opened::new(groups.shares.clone()));
+        Self { caller, client_id, address, fetches, shares, groups, held }
     }
 
     /// That of a further request, which says by what name the client calls itself.
@@ -38,6 +41,7 @@ impl<C: Caller> Session<C> {
             client_id: client_id.unwrap_or_default(),
             address: self.address,
             fetches: self.fetches.clone(),
+            shares: self.shares.clone(),
             groups: self.groups.clone(),
             held: Mutex::default(),
         }
@@ -66,6 +70,11 @@ impl<C: Caller> Session<C> {
     /// The connection's fetch sessions.
     pub fn fetches(&self) -> &Mutex<Sessions> {
         &self.fetches
+    }
+
+    /// The share sessions that end with the connection.
+    pub fn shares(&self) -> &Opened<C> {
+        &self.shares
     }
 
     /// The groups that this node coordinates.

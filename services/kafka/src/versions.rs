@@ -51,6 +51,13 @@ const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
     (ApiKey::ConsumerGroupHeartbeat, 0..=1),
     (ApiKey::ConsumerGroupDescribe, 0..=1),
     (ApiKey::DescribeTopicPartitions, 0..=0),
+    (ApiKey::ShareGroupHeartbeat, 1..=1),
+    (ApiKey::ShareGroupDescribe, 1..=1),
+    (ApiKey::ShareFetch, 1..=1),
+    (ApiKey::ShareAcknowledge, 1..=1),
+    (ApiKey::DescribeShareGroupOffsets, 0..=0),
+    (ApiKey::AlterShareGroupOffsets, 0..=0),
+    (ApiKey::DeleteShareGroupOffsets, 0..=0),
 ];
 
 /// Whether a request is offered in this version.

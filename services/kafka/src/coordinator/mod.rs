@@ -10,6 +10,7 @@ pub(crate) mod group;
 pub(crate) mod modern;
 pub(crate) mod patterns;
 pub(crate) mod seat;
+pub(crate) mod share;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,6 +25,8 @@ use crate::bus::Caller;
 use crate::refusals;
 use group::Group;
 use patterns::Patterns;
+use share::Shares;
+use share::room::Room;
 
 /// The most members that a group has.
 const MEMBERS: usize = 1000;
@@ -31,6 +34,8 @@ const MEMBERS: usize = 1000;
 const MEMBER_BYTES: usize = 1 << 10;
 /// What all groups of a node may take. Beyond that nobody new joins.
 const BYTES: usize = 64 << 20;
+/// Share groups, whose events count too, get no more beyond this: they leave the rest to others.
+const SHARE_BYTES: usize = BYTES / 4 * 3;
 /// A group that has no members is forgotten after this.
 const IDLE: Duration = Duration::from_secs(10);
 
@@ -64,11 +69,14 @@ pub(crate) struct Groups<C: Caller> {
     taken: Arc<AtomicUsize>,
     /// What their members' patterns match.
     pub patterns: Patterns,
+    pub shares: Arc<Shares<C>>,
 }
 
 impl<C: Caller> Default for Groups<C> {
     fn default() -> Self {
-        Self { by_name: Mutex::default(), taken: Arc::default(), patterns: Patterns::default() }
+        let taken = Arc::<AtomicUsize>::default();
+        let shares = Arc::new(Shares::new(Room::new(taken.clone(), SHARE_BYTES)));
+        Self { by_name: Mutex::default(), taken, patterns: Patterns::default(), shares }
     }
 }
 

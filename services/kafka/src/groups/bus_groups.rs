@@ -21,6 +21,25 @@ pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
 /// # Errors
 /// The bus does not know them all now.
 pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
+    Ok(both(caller, name).await?.0)
+}
+
+/// The same of work queues.
+///
+/// # Errors
+/// See [`list`].
+pub(super) async fn queues<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
+    Ok(both(caller, name).await?.1)
+}
+
+/// [`list`] and [`queues`] at once.
+///
+/// # Errors
+/// See [`list`].
+pub(super) async fn both<C: Caller>(
+    caller: &C,
+    name: &str,
+) -> Result<(Vec<v1::GroupSummary>, Vec<v1::GroupSummary>), ApiError> {
     let (mut groups, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListGroupsRequest {
@@ -31,10 +50,10 @@ pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::Gr
         };
         let page: v1::ListGroupsResponse =
             caller.call("/meridian.v1.GroupService/ListGroups", request).await?;
-        groups.extend(page.groups.into_iter().filter(|group| !group.is_queue));
+        groups.extend(page.groups);
         page_token = page.next_page_token;
         if page_token.is_empty() {
-            return Ok(groups);
+            return Ok(groups.into_iter().partition(|group| !group.is_queue));
         }
     }
 }
@@ -53,14 +72,48 @@ pub(super) async fn get<C: Caller>(
     stream: &str,
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
+    Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_none()))
+}
+
+/// A work queue of a stream; none: there is none, or it is another group.
+///
+/// # Errors
+/// Those of the call.
+pub(super) async fn queue<C: Caller>(
+    caller: &C,
+    stream: &str,
+    name: &StreamName,
+) -> Result<Option<v1::Group>, ApiError> {
+    Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_some()))
+}
+
+async fn either<C: Caller>(
+    caller: &C,
+    stream: &str,
+    name: &StreamName,
+) -> Result<Option<v1::Group>, ApiError> {
     let request = v1::GetGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
     let answer: Result<v1::GetGroupResponse, _> =
         caller.call("/meridian.v1.GroupService/GetGroup", request).await;
     match answer {
-        Ok(answer) => Ok(answer.group.filter(|group| group.queue.is_none())),
+        Ok(answer) => Ok(answer.group),
         Err(error) if error.reason == Reason::GroupNotFound => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Deletes a group or a work queue of a stream.
+///
+/// # Errors
+/// Those of the call.
+pub(super) async fn delete_on<C: Caller>(
+    caller: &C,
+    stream: &str,
+    name: &StreamName,
+) -> Result<(), ApiError> {
+    let request = v1::DeleteGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
+    let _: v1::DeleteGroupResponse = caller.call("/meridian.v1.GroupService/DeleteGroup", request).await?;
+    Ok(())
 }
 
 /// What is committed in a group of a stream.

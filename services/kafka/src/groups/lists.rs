@@ -1,6 +1,7 @@
 //! What groups there are, and who is in them: ListGroups, DescribeGroups.
 //!
-//! Groups whose members speak the bus's own protocol are shown, too: their positions are topics' offsets as those of any other.
+//! Groups whose members speak the bus's own protocol are shown, too: their positions are topics' offsets as those of any other. Work queues
+//! are share groups.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_wire::v1;
 
-use super::bus_groups::{get, list, stream_of};
+use super::bus_groups::{both, get, list, stream_of};
+use super::share::has_members;
 use super::{CONSUMER, by_topic, rights, text};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -25,6 +27,9 @@ use crate::coordinator::seat::INSTANCE;
 use crate::session::Session;
 use crate::topic::{find, names};
 use crate::{Caller, refusals};
+
+/// The type of share groups, and of their protocol.
+const SHARE: &str = "share";
 
 /// A row of the list.
 struct Row {
@@ -64,7 +69,8 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
     let of_group = |error| refusals::of_group(&error);
     let (me, tenant) = (caller.world().me, caller.tenant().map_err(of_group)?);
     let mut rows: BTreeMap<String, Row> = BTreeMap::new();
-    for group in list(caller, "").await.map_err(of_group)? {
+    let (groups, queues) = both(caller, "").await.map_err(of_group)?;
+    for group in groups {
         if caller.coordinator(&group.group) != Some(me) {
             continue;
         }
@@ -92,6 +98,13 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
         {
             rows.insert(name, row);
         }
+    }
+    for queue in queues {
+        // Another node lists it.
+        let Ok(name) = GroupName::of(caller, &queue.group) else { continue };
+        let state = if has_members(session, &name) { "Stable" } else { "Empty" };
+        // A name is listed once, and stays a consumer group's.
+        rows.entry(queue.group).or_insert(Row { protocol_type: SHARE.to_owned(), state, kind: SHARE });
     }
     Ok(rows)
 }

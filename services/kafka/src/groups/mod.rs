@@ -12,6 +12,7 @@ mod lists;
 mod membership;
 mod remove;
 mod rights;
+mod share;
 mod transactional;
 
 pub(crate) use commit::offset_commit;
@@ -21,6 +22,10 @@ pub(crate) use find::find_coordinator;
 pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use remove::{delete_groups, offset_delete};
+pub(crate) use share::{
+    alter_share_group_offsets, change_queues, delete_share_group_offsets, describe_share_group_offsets,
+    settings_of_queues, share_acknowledge, share_fetch, share_group_describe, share_group_heartbeat,
+};
 pub(crate) use transactional::txn_offset_commit;
 
 use std::collections::BTreeMap;
@@ -47,9 +52,14 @@ fn kept(text: &str) -> Arc<str> {
 
 /// By topic, as messages have it.
 fn by_topic<'a>(has: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
-    let mut topics: BTreeMap<Uuid, Vec<i32>> = BTreeMap::new();
-    for has in has {
-        topics.entry(has.topic).or_default().push(has.partition);
+    per_topic(has.map(|has| (*has, has.partition)))
+}
+
+/// The same of what is said of each partition.
+fn per_topic<T>(all: impl Iterator<Item = (TopicPartition, T)>) -> BTreeMap<Uuid, Vec<T>> {
+    let mut topics: BTreeMap<Uuid, Vec<T>> = BTreeMap::new();
+    for (partition, one) in all {
+        topics.entry(partition.topic).or_default().push(one);
     }
     topics
 }

@@ -13,9 +13,10 @@ use kafka_protocol::messages::{
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
-use super::bus_groups::{committed, get, list, stream_of, stream_ref};
+use super::bus_groups::{both, committed, delete_on, get, list, stream_of, stream_ref};
 use super::code;
 use super::commit::{Positions, keep};
+use super::share::has_members;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
 use crate::session::Session;
@@ -46,19 +47,18 @@ async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), Respons
         group.until_left().await;
     }
     let of_group = |error| refusals::of_group(&error);
-    let listed = list(caller, name.name.as_str()).await.map_err(of_group)?;
+    let (groups, queues) = both(caller, name.name.as_str()).await.map_err(of_group)?;
+    // As it is listed: who deletes a consumer group does not mean another stream's queue of that name.
+    if groups.is_empty() && has_members(session, &name) {
+        return Err(ResponseError::NonEmptyGroup);
+    }
+    let listed = if groups.is_empty() { queues } else { groups };
     if listed.is_empty() {
         return Err(ResponseError::GroupIdNotFound);
     }
     for group in &listed {
-        delete_on(caller, stream_of(group), &name).await.map_err(of_group)?;
+        delete_on(caller, stream_of(group), &name.name).await.map_err(of_group)?;
     }
-    Ok(())
-}
-
-async fn delete_on<C: Caller>(caller: &C, stream: &str, name: &GroupName) -> Result<(), ApiError> {
-    let request = v1::DeleteGroupRequest { stream: Some(stream_ref(stream)), group: name.name.to_string() };
-    let _: v1::DeleteGroupResponse = caller.call("/meridian.v1.GroupService/DeleteGroup", request).await?;
     Ok(())
 }
 

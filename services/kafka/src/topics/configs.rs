@@ -1,4 +1,4 @@
-//! What topics and nodes are configured to: DescribeConfigs, AlterConfigs, IncrementalAlterConfigs.
+//! What topics, share groups and nodes are configured to: DescribeConfigs, AlterConfigs, IncrementalAlterConfigs.
 
 use std::collections::HashSet;
 
@@ -17,16 +17,18 @@ use kafka_protocol::protocol::StrBytes;
 use super::places::{broker_id, copies};
 use super::rights::check_manages;
 use super::settings::{self, Configs, Told};
-use super::{Refused, at_once, find, stream_rows};
+use super::{Refused, at_once, find, group_configs, stream_rows};
 use crate::Caller;
 use crate::session::Session;
 
 /// What can be configured, by Kafka's numbers (`ConfigResource.Type`).
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+const GROUP: i8 = 32;
 /// Where a value comes from (`ConfigSource`).
 const OF_TOPIC: i8 = 1;
 const DEFAULT: i8 = 5;
+const OF_GROUP: i8 = 8;
 
 /// Answers DescribeConfigs.
 pub(crate) async fn describe_configs<C: Caller>(
@@ -55,9 +57,10 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
         let keys = asked.configuration_keys.filter(|keys| !keys.is_empty());
         let is_asked =
             |one: &Told| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *one.name));
+        let set_in = if asked.resource_type == GROUP { OF_GROUP } else { OF_TOPIC };
         let entries = told.into_iter().filter(is_asked).map(|one| {
             let about = request.include_documentation.then(|| StrBytes::from_static_str(one.about));
-            entry(one, request.include_synonyms).with_read_only(is_fixed).with_documentation(about)
+            entry(one, set_in, request.include_synonyms).with_read_only(is_fixed).with_documentation(about)
         });
         result.with_error_message(None).with_configs(entries.collect())
     });
@@ -69,19 +72,19 @@ pub(super) const fn source_of(told: &Told) -> i8 {
     if told.is_set { OF_TOPIC } else { DEFAULT }
 }
 
-fn entry(told: Told, with_synonyms: bool) -> DescribeConfigsResourceResult {
+fn entry(told: Told, set_in: i8, with_synonyms: bool) -> DescribeConfigsResourceResult {
     let text = |value: &str| Some(StrBytes::from_string(value.to_owned()));
     let name = StrBytes::from_static_str(told.name);
     let synonym = |value: &str, source| {
         DescribeConfigsSynonym::default().with_name(name.clone()).with_value(text(value)).with_source(source)
     };
-    let own = told.is_set.then(|| synonym(&told.value, OF_TOPIC));
+    let own = told.is_set.then(|| synonym(&told.value, set_in));
     let default = told.default.as_deref().map(|default| synonym(default, DEFAULT));
     let synonyms = own.into_iter().chain(default).filter(|_| with_synonyms).collect();
     DescribeConfigsResourceResult::default()
         .with_name(name.clone())
         .with_value(text(&told.value))
-        .with_config_source(source_of(&told))
+        .with_config_source(if told.is_set { set_in } else { DEFAULT })
         .with_synonyms(synonyms)
         .with_config_type(told.kind as i8)
 }
@@ -96,6 +99,7 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
             let (_, settings) = stream_rows::read(caller, &topic).await?;
             Ok((settings::told(&settings, copies(&world)), !topic.is_own()))
         }
+        GROUP => Ok((group_configs::told(caller, named).await?, false)),
         // What somebody has set for all nodes at once: nothing.
         BROKER if named.is_empty() => Ok((Vec::new(), true)),
         BROKER if world.brokers.iter().any(|broker| broker_id(broker.node).to_string() == named) => {
@@ -104,7 +108,7 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
         BROKER => Err(Refused::new(ResponseError::InvalidRequest, format!("there is no broker {named:?}"))),
         _ => Err(Refused::new(
             ResponseError::InvalidRequest,
-            "only topics and brokers have a configuration that can be read here",
+            "only topics, groups and brokers have a configuration that can be read here",
         )),
     }
 }
@@ -184,8 +188,12 @@ async fn alter_all<C: Caller>(
 }
 
 async fn alter<C: Caller>(caller: &C, asked: &Asked, is_trial: bool) -> Result<(), Refused> {
+    if asked.resource_type == GROUP {
+        return group_configs::alter(caller, &asked.name, &asked.changes, asked.is_whole, is_trial).await;
+    }
     if asked.resource_type != TOPIC {
-        let message = "only topics can be configured here; what a node does is in its node.toml";
+        let message =
+            "only topics and share groups can be configured here; what a node does is in its node.toml";
         return Err(Refused::new(ResponseError::InvalidRequest, message));
     }
     let topic = find::by_name(caller, &asked.name).await?;

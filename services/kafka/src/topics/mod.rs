@@ -15,6 +15,7 @@ pub(crate) mod acls;
 pub(crate) mod admin;
 pub(crate) mod configs;
 mod grants;
+mod group_configs;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
 mod operations;

@@ -122,7 +122,7 @@ const KNOWN: &[Known] = &[
 
 /// How IncrementalAlterConfigs changes a value.
 pub(super) const SET: i8 = 0;
-const DELETE: i8 = 1;
+pub(super) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 

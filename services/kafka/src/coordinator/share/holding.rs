@@ -1,0 +1,234 @@
+//! What a share session holds: the partitions that its client fetches, and the leases behind the offsets that it was given. Pure: time comes in.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+
+use super::room::{Room, Taken};
+use crate::coordinator::assignors::TopicPartition;
+
+/// The most partitions of a session, and the most events that it has at a time.
+const PARTITIONS: usize = 5_000;
+const LEASES: usize = 10_000;
+/// What a session takes, each of its partitions, and each lease.
+const SESSION_BYTES: usize = 2 << 10;
+const PARTITION_BYTES: usize = 48;
+const LEASE_BYTES: usize = 200;
+
+/// An event as Kafka's clients name it: a partition, and an offset there.
+pub(crate) type Place = (TopicPartition, i64);
+
+/// An event that a client has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Lease {
+    pub stream: Arc<str>,
+    /// What the bus knows it by.
+    pub token: Bytes,
+    pub until: Instant,
+}
+
+/// What a client says of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It has found none at that offset.
+    Gap,
+    Accept,
+    Release,
+    Reject,
+}
+
+/// What it says of offsets that follow each other: one of Kafka's numbers for all, or one for each.
+#[derive(Clone, Debug)]
+pub(crate) struct Said {
+    pub first: i64,
+    pub last: i64,
+    pub verdicts: Vec<i8>,
+}
+
+impl Said {
+    fn verdicts(&self) -> Option<Vec<Verdict>> {
+        const BY_NUMBER: [Verdict; 4] = [Verdict::Gap, Verdict::Accept, Verdict::Release, Verdict::Reject];
+        let is_whole = self.verdicts.len() == 1 || self.verdicts.len() as u64 == self.count();
+        let read = |number: &i8| BY_NUMBER.get(usize::try_from(*number).ok()?).copied();
+        self.verdicts.iter().map(read).collect::<Option<_>>().filter(|_| is_whole)
+    }
+
+    fn count(&self) -> u64 {
+        self.last.abs_diff(self.first).saturating_add(1)
+    }
+}
+
+/// What comes of all that is said of a partition.
+#[derive(Debug, Default)]
+pub(crate) struct Judged {
+    pub leases: Vec<(Place, Lease, Verdict)>,
+    /// Something is said of an event that the session does not have.
+    pub has_strangers: bool,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Holding {
+    /// Of the next request.
+    epoch: i32,
+    partitions: BTreeSet<TopicPartition>,
+    leases: BTreeMap<Place, Lease>,
+    taken: Taken,
+}
+
+impl Holding {
+    /// None: the node has no room for it.
+    pub fn new(room: &Room) -> Option<Self> {
+        let taken = room.take(SESSION_BYTES)?;
+        Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), taken })
+    }
+
+    /// Whether a request of this epoch is the next one. Then it is counted.
+    pub fn step(&mut self, epoch: i32) -> bool {
+        let is_next = epoch == self.epoch;
+        if is_next {
+            self.epoch = epoch.checked_add(1).unwrap_or(1);
+        }
+        is_next
+    }
+
+    /// Fetches some more partitions from now on, and others no longer. What it has of these can still be settled.
+    ///
+    /// # Errors
+    /// They are too many, and the session is of no use any more.
+    pub fn follow(
+        &mut self,
+        more: impl Iterator<Item = TopicPartition>,
+        forgotten: impl Iterator<Item = TopicPartition>,
+    ) -> Result<Vec<TopicPartition>, ResponseError> {
+        self.partitions.extend(more);
+        for partition in forgotten {
+            self.partitions.remove(&partition);
+        }
+        if self.partitions.len() > PARTITIONS || !self.make_room(0) {
+            self.partitions.clear();
+            return Err(ResponseError::ShareSessionLimitReached);
+        }
+        Ok(self.partitions.iter().copied().collect())
+    }
+
+    /// How many events more it may have. Leases that are over are kept while there is room: the bus takes a late word if nobody else has the event yet.
+    pub fn may_take(&mut self, wanted: usize, now: Instant) -> usize {
+        let fits = |own: &mut Self| own.leases.len() + wanted <= LEASES && own.make_room(wanted);
+        if !fits(self) {
+            self.leases.retain(|_, lease| now < lease.until);
+        }
+        let most = wanted.min(LEASES.saturating_sub(self.leases.len()));
+        let has_room = self.make_room(most);
+        // Who waits for events does not keep others from theirs.
+        self.make_room(0);
+        if has_room { most } else { 0 }
+    }
+
+    /// False: the node has no room for them.
+    pub fn keep(&mut self, leases: &[(Place, Lease)]) -> bool {
+        let has_room = self.make_room(leases.len());
+        if has_room {
+            self.leases.extend(leases.iter().cloned());
+        }
+        has_room
+    }
+
+    /// The leases of which a client says something. It has them until they are [settled](Self::settled), so it can say the same again.
+    ///
+    /// # Errors
+    /// Offsets do not rise, or a verdict is unknown or missing.
+    pub fn judge(&self, partition: TopicPartition, all: &[Said]) -> Result<Judged, ResponseError> {
+        let (mut judged, mut before) = (Judged::default(), -1);
+        for said in all {
+            let rises = before < said.first && said.first <= said.last;
+            let verdicts = said.verdicts().filter(|_| rises).ok_or(ResponseError::InvalidRequest)?;
+            before = said.last;
+            let each = if verdicts.len() == 1 { said.count() } else { 1 };
+            let mut events =
+                each * verdicts.iter().filter(|verdict| **verdict != Verdict::Gap).count() as u64;
+            for (place, lease) in self.leases.range((partition, said.first)..=(partition, said.last)) {
+                let verdict = verdicts[(place.1.abs_diff(said.first) / each) as usize];
+                events -= u64::from(verdict != Verdict::Gap);
+                judged.leases.push((*place, lease.clone(), verdict));
+            }
+            judged.has_strangers |= events > 0;
+        }
+        Ok(judged)
+    }
+
+    /// The bus has heard of a lease.
+    pub fn settled(&mut self, place: &Place, lease: &Lease) {
+        if self.leases.get(place) == Some(lease) {
+            self.leases.remove(place);
+            self.make_room(0);
+        }
+    }
+
+    /// All leases, which it has no more.
+    pub fn give_up(&mut self) -> Vec<Lease> {
+        std::mem::take(&mut self.leases).into_values().collect()
+    }
+
+    /// Has its memory count, with that of so many leases more.
+    fn make_room(&mut self, more: usize) -> bool {
+        let leases = (self.leases.len() + more) * LEASE_BYTES;
+        self.taken.resize(SESSION_BYTES + self.partitions.len() * PARTITION_BYTES + leases)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use uuid::Uuid;
+
+    use super::*;
+
+    const PARTITION: TopicPartition = TopicPartition { topic: Uuid::max(), partition: 0 };
+
+    fn holding(room: usize, offsets: &[i64], until: Instant) -> Holding {
+        let mut holding = Holding::new(&Room::new(Arc::default(), room)).unwrap();
+        let lease = Lease { stream: "orders".into(), token: Bytes::new(), until };
+        let leases: Vec<_> = offsets.iter().map(|offset| ((PARTITION, *offset), lease.clone())).collect();
+        assert!(holding.keep(&leases));
+        holding
+    }
+
+    #[test]
+    fn a_verdict_is_of_one_offset_or_of_all_in_a_range() {
+        let holding = holding(1 << 20, &[3, 4, 6], Instant::now());
+        let judge = |all: &[(i64, i64, &[i8])]| {
+            let said = |&(first, last, verdicts): &(i64, i64, &[i8])| Said {
+                first,
+                last,
+                verdicts: verdicts.into(),
+            };
+            let judged = holding.judge(PARTITION, &all.iter().map(said).collect::<Vec<_>>()).ok()?;
+            let verdicts = judged.leases.iter().map(|(place, _, verdict)| format!("{} {verdict:?}", place.1));
+            Some((verdicts.collect::<Vec<_>>().join(", "), judged.has_strangers))
+        };
+        assert_eq!(judge(&[(3, 6, &[1, 2, 0, 3])]), Some(("3 Accept, 4 Release, 6 Reject".into(), false)));
+        assert_eq!(judge(&[(3, 4, &[1]), (6, 6, &[0])]), Some(("3 Accept, 4 Accept, 6 Gap".into(), false)));
+        assert_eq!(judge(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
+        let bad: [(i64, i64, &[i8]); 5] =
+            [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[4]), (3, 3, &[]), (3, 6, &[1, 1])];
+        for bad in bad {
+            assert_eq!(judge(&[bad]), None, "{bad:?}");
+        }
+        assert_eq!(judge(&[(3, 4, &[1]), (4, 4, &[2])]), None);
+    }
+
+    #[test]
+    fn leases_that_are_over_go_when_their_room_is_needed() {
+        let now = Instant::now();
+        let until = now + Duration::from_secs(30);
+        let mut holding = holding(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], until);
+        assert_eq!([holding.may_take(1, now), holding.may_take(2, now)], [1, 0]);
+        assert_eq!((holding.may_take(1, until), holding.leases.len()), (1, 2));
+        assert_eq!((holding.may_take(3, until), holding.leases.len()), (3, 0));
+    }
+}

@@ -1,0 +1,172 @@
+//! What a member says of its events, by ShareAcknowledge or along with a fetch, and in which session it does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::share_acknowledge_response::{
+    LeaderIdAndEpoch, PartitionData, ShareAcknowledgeTopicResponse,
+};
+use kafka_protocol::messages::{GroupId, ShareAcknowledgeRequest, ShareAcknowledgeResponse};
+use kafka_protocol::protocol::StrBytes;
+use meridian_types::StreamName;
+use meridian_wire::v1;
+use meridian_wire::v1::settlement::Outcome;
+
+use super::{Refused, told};
+use crate::Caller;
+use crate::coordinator::GroupName;
+use crate::coordinator::assignors::TopicPartition;
+use crate::coordinator::share::holding::{Said, Verdict};
+use crate::coordinator::share::sharing::{Sharer, Sharing, settle};
+use crate::groups::{kept, per_topic};
+use crate::session::Session;
+
+/// The epochs by which a session begins, and ends.
+pub(super) const OPENS: i32 = 0;
+pub(super) const CLOSES: i32 = -1;
+/// Those of Kafka's clients have 22 or 36.
+const MEMBER_BYTES: usize = 255;
+
+/// What is said, by partition.
+pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<Said>>;
+
+/// Whose session a request is of. Any node has sessions, whichever coordinates the group.
+pub(super) fn sharer<C: Caller>(
+    caller: &C,
+    group: Option<&GroupId>,
+    member: Option<&StrBytes>,
+) -> Result<Sharer, Refused> {
+    let name =
+        group.and_then(|group| StreamName::new(group.as_str()).ok()).ok_or(ResponseError::InvalidGroupId)?;
+    let member = member.filter(|member| (1..=MEMBER_BYTES).contains(&member.len()));
+    let nameless = || Refused::new(ResponseError::InvalidRequest, "the request lacks a member's id");
+    Ok(Sharer {
+        group: GroupName { tenant: caller.tenant()?, name },
+        member: kept(member.ok_or_else(nameless)?),
+    })
+}
+
+/// The session that a request goes on with, or ends.
+pub(super) fn resume<C: Caller>(
+    session: &Session<C>,
+    who: &Sharer,
+    epoch: i32,
+) -> Result<Arc<Sharing<C>>, Refused> {
+    let sharing = session.groups().shares.find(who).ok_or(ResponseError::ShareSessionNotFound)?;
+    if epoch != CLOSES && !sharing.holding.lock().step(epoch) {
+        return Err(ResponseError::InvalidShareSessionEpoch.into());
+    }
+    Ok(sharing)
+}
+
+/// Ends a session. Once the client is answered, others can have what it had.
+pub(super) async fn close<C: Caller>(session: &Session<C>, sharing: &Arc<Sharing<C>>) {
+    session.groups().shares.close(sharing);
+    sharing.give_up().await;
+}
+
+/// Tells the queues. Where a partition is refused, some of its events may be settled all the same.
+pub(super) async fn acknowledge<C: Caller>(
+    caller: &C,
+    sharing: &Sharing<C>,
+    all: &Acknowledgements,
+) -> BTreeMap<TopicPartition, Result<(), Refused>> {
+    let lost = || {
+        let message = "an event is not this member's any more: its lease was over; the queue's lease can be made longer";
+        Err(Refused::new(ResponseError::InvalidRecordState, message))
+    };
+    let (mut results, mut places, mut outcomes) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for (partition, said) in all {
+        let judged = sharing.holding.lock().judge(*partition, said).map_err(Refused::from);
+        let result = judged.and_then(|judged| {
+            for (place, lease, verdict) in judged.leases {
+                places.push(place);
+                outcomes.push((lease, outcome(verdict)));
+            }
+            if judged.has_strangers { lost() } else { Ok(()) }
+        });
+        results.insert(*partition, result);
+    }
+    let settled = settle(caller, &sharing.who.group, &outcomes).await;
+    let mut holding = sharing.holding.lock();
+    for ((place, (lease, _)), settled) in places.iter().zip(&outcomes).zip(settled) {
+        if settled.is_ok() {
+            holding.settled(place, lease);
+        }
+        let refused = match settled {
+            Ok(true) => continue,
+            Ok(false) => lost(),
+            // At this one clients say the same again; where they hear of another leader, they give up.
+            Err(error) if error.reason.is_passing() => {
+                Err(Refused::new(ResponseError::RequestTimedOut, &error.message))
+            }
+            Err(error) => Err(Refused::of_partition(&error)),
+        };
+        results.insert(place.0, refused);
+    }
+    results
+}
+
+fn outcome(verdict: Verdict) -> Outcome {
+    let again =
+        |reason: &str| Outcome::GiveBack(v1::GiveBack { reason: reason.to_owned(), ..Default::default() });
+    match verdict {
+        Verdict::Accept => Outcome::Done(true),
+        Verdict::Release => again("its Kafka client released it"),
+        Verdict::Reject => Outcome::Reject("its Kafka client rejected it".to_owned()),
+        // Every offset that is given has an event, so this one was not handled.
+        Verdict::Gap => again("its Kafka client did not find it in the answer"),
+    }
+}
+
+/// Answers ShareAcknowledge.
+pub(crate) async fn share_acknowledge<C: Caller>(
+    session: &Session<C>,
+    _version: i16,
+    request: ShareAcknowledgeRequest,
+) -> ShareAcknowledgeResponse {
+    let heard = hear(session, request).await;
+    let (error, message) = told(&heard);
+    let partitions = heard.unwrap_or_default().into_iter().map(|(partition, result)| {
+        let (error, message) = told(&result);
+        let data = PartitionData::default()
+            .with_partition_index(partition.partition)
+            .with_error_code(error)
+            .with_error_message(message)
+            .with_current_leader(LeaderIdAndEpoch::default().with_leader_id(-1).with_leader_epoch(-1));
+        (partition, data)
+    });
+    let topics = per_topic(partitions).into_iter().map(|(id, partitions)| {
+        ShareAcknowledgeTopicResponse::default().with_topic_id(id).with_partitions(partitions)
+    });
+    ShareAcknowledgeResponse::default()
+        .with_error_code(error)
+        .with_error_message(message)
+        .with_responses(topics.collect())
+}
+
+async fn hear<C: Caller>(
+    session: &Session<C>,
+    request: ShareAcknowledgeRequest,
+) -> Result<BTreeMap<TopicPartition, Result<(), Refused>>, Refused> {
+    let who = sharer(session.caller(), request.group_id.as_ref(), request.member_id.as_ref())?;
+    let sharing = resume(session, &who, request.share_session_epoch)?;
+    let mut all = Acknowledgements::new();
+    for topic in request.topics {
+        for one in topic.partitions {
+            let said = one.acknowledgement_batches.into_iter().map(|batch| Said {
+                first: batch.first_offset,
+                last: batch.last_offset,
+                verdicts: batch.acknowledge_types,
+            });
+            let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
+            all.entry(partition).or_default().extend(said);
+        }
+    }
+    let results = acknowledge(session.caller(), &sharing, &all).await;
+    if request.share_session_epoch == CLOSES {
+        close(session, &sharing).await;
+    }
+    Ok(results)
+}

@@ -1,0 +1,45 @@
+//! Leased events as Kafka's clients take them: batches, and which try each event is. Pure.
+//!
+//! The batches are made anew, of the leased events alone. Those that are stored would bring a client a thousand events for one that it has.
+
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
+use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, stamped};
+use meridian_types::{LogEpoch, Offset, Timestamp};
+use meridian_wire::v1;
+
+/// An event of a partition.
+#[derive(Debug)]
+pub(super) struct Record {
+    pub offset: i64,
+    pub tries: i16,
+    pub event: Event,
+}
+
+impl Record {
+    pub fn new(stored: v1::StoredEvent, tries: u32) -> Self {
+        let v1::StoredEvent { offset, timestamp_ms, key, value, headers } = stored;
+        let headers = headers.into_iter().map(|header| Header { key: header.key, value: header.value });
+        let event = Event { key, value, headers: headers.collect(), timestamp: Timestamp(timestamp_ms) };
+        Self { offset: offset.cast_signed(), tries: i16::try_from(tries).unwrap_or(i16::MAX), event }
+    }
+}
+
+/// The events of one partition, in any order, as an answer has them.
+///
+/// # Errors
+/// One is over the limits that it was published under.
+pub(super) fn batches(mut all: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
+    all.sort_unstable_by_key(|record| record.offset);
+    let (mut bytes, mut acquired) = (BytesMut::new(), Vec::new());
+    for run in all.chunk_by(|one, next| one.offset + 1 == next.offset && one.tries == next.tries) {
+        let mut batch = BatchBuilder::new(Codec::None);
+        run.iter().try_for_each(|record| batch.push(&record.event))?;
+        let (first, last) = (&run[0], &run[run.len() - 1]);
+        let (offset, epoch) = (Offset(first.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
+        bytes.extend_from_slice(&stamped(batch.build()?, offset, epoch));
+        let range = AcquiredRecords::default().with_first_offset(first.offset).with_last_offset(last.offset);
+        acquired.push(range.with_delivery_count(first.tries));
+    }
+    Ok((bytes.freeze(), acquired))
+}

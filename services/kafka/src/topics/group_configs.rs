@@ -1,0 +1,137 @@
+//! A share group's configuration as Kafka has it, and the settings of its queues.
+//!
+//! A queue is of a stream, and a group's configuration names none. So nothing can be kept for a queue that is not there yet, and what would have
+//! to be is refused.
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::protocol::StrBytes;
+use meridian_wire::v1;
+
+use super::Refused;
+use super::settings::{DELETE, Kind, SET, Told};
+use crate::Caller;
+use crate::groups::{change_queues, settings_of_queues};
+
+const RESET: &str = "share.auto.offset.reset";
+const LOCK: &str = "share.record.lock.duration.ms";
+const TRIES: &str = "share.delivery.count.limit";
+/// Where new queues begin.
+const EARLIEST: &str = "earliest";
+
+/// What a group is configured to. Of several queues the first one says it.
+pub(super) async fn told<C: Caller>(caller: &C, name: &str) -> Result<Vec<Told>, Refused> {
+    let queue = settings_of_queues(caller, name).await?.into_iter().next().map(|(_, settings)| settings);
+    let all = [
+        (RESET, Kind::Text, EARLIEST, None, "A new share group begins with what is kept."),
+        (
+            LOCK,
+            Kind::Int,
+            "30000",
+            queue.as_ref().map(|queue| queue.lease_ms),
+            "The lease of the group's queues.",
+        ),
+        (
+            TRIES,
+            Kind::Int,
+            "5",
+            queue.as_ref().map(|queue| queue.max_tries.into()),
+            "Tries before the dead letters.",
+        ),
+    ];
+    let told = all.into_iter().map(|(name, kind, usual, value, about)| {
+        let value = value.map_or_else(|| usual.to_owned(), |value| value.to_string());
+        Told { name, kind, is_set: value != usual, value, default: Some(usual.to_owned()), about }
+    });
+    Ok(told.collect())
+}
+
+/// Configures a group, by names, operations and values. `is_whole`: what is not named is no longer set.
+pub(super) async fn alter<C: Caller>(
+    caller: &C,
+    name: &str,
+    changes: &[(StrBytes, i8, Option<StrBytes>)],
+    is_whole: bool,
+    is_trial: bool,
+) -> Result<(), Refused> {
+    let invalid = |why| Refused::new(ResponseError::InvalidConfig, why);
+    let mut wanted =
+        if is_whole { Wanted { lease_ms: Some(0), max_tries: Some(0) } } else { Wanted::default() };
+    for (key, operation, value) in changes {
+        wanted.take(key, *operation, value.as_deref()).map_err(invalid)?;
+    }
+    if wanted == Wanted::default() {
+        return Ok(());
+    }
+    let mut queues = settings_of_queues(caller, name).await?;
+    if queues.is_empty() && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0)
+    {
+        return Err(invalid(format!(
+            "share group {name} reads no topic yet: start a member first, or use `meridian queue create STREAM {name}`"
+        )));
+    }
+    if is_trial {
+        return Ok(());
+    }
+    queues.iter_mut().for_each(|(_, settings)| wanted.write(settings));
+    change_queues(caller, name, queues).await.map_err(Refused::of_settings)
+}
+
+/// What is to change; 0: to what is usual.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Wanted {
+    lease_ms: Option<u32>,
+    max_tries: Option<u32>,
+}
+
+impl Wanted {
+    fn take(&mut self, key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
+        let value = match operation {
+            SET => Some(value.ok_or_else(|| format!("{key} lacks a value"))?.trim()),
+            DELETE => None,
+            _ => return Err(format!("{key} is no list: set it, or delete it")),
+        };
+        let number = || match value.map(str::parse::<u32>) {
+            None => Ok(Some(0)),
+            Some(Ok(number)) if number > 0 => Ok(Some(number)),
+            Some(_) => Err(format!("{key} is to be a number above 0")),
+        };
+        match key {
+            LOCK => self.lease_ms = number()?,
+            TRIES => self.max_tries = number()?,
+            RESET if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
+            RESET => {
+                let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
+                return Err(format!(
+                    "a new share group begins at the {EARLIEST} event; choose another place by {advice}"
+                ));
+            }
+            _ => return Err(format!("of a group {LOCK} and {TRIES} can be set, and not {key}")),
+        }
+        Ok(())
+    }
+
+    fn write(&self, settings: &mut v1::QueueSettings) {
+        settings.lease_ms = self.lease_ms.map_or(settings.lease_ms, u64::from);
+        settings.max_tries = self.max_tries.unwrap_or(settings.max_tries);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_queue_has_is_taken_and_nothing_else() {
+        let mut wanted = Wanted::default();
+        for (key, value) in [(RESET, "latest"), (LOCK, "0"), (TRIES, "many"), ("share.isolation.level", "x")]
+        {
+            assert!(wanted.take(key, SET, Some(value)).is_err(), "{key}");
+        }
+        assert_eq!((wanted.take(RESET, SET, Some("earliest")), &wanted), (Ok(()), &Wanted::default()));
+        wanted.take(LOCK, SET, Some("15000")).unwrap();
+        wanted.take(TRIES, DELETE, None).unwrap();
+        let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
+        wanted.write(&mut settings);
+        assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
+    }
+}

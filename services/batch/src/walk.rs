@@ -6,6 +6,7 @@ use crate::{BatchError, Limits, MAX_TIMESTAMP, RecordFault};
 /// One record, in place.
 #[derive(Debug)]
 pub(crate) struct RawRecord<'a> {
+    pub(crate) offset_delta: i32,
     pub(crate) timestamp: i64,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
@@ -17,12 +18,19 @@ pub(crate) struct Walk<'a> {
     rest: &'a [u8],
     index: u32,
     base_timestamp: i64,
+    /// Offsets may have holes, and times be none.
+    is_foreign: bool,
 }
 
 impl<'a> Walk<'a> {
     /// Before record `index`, which begins at `records`. `base_timestamp` is a time.
     pub(crate) fn new(records: &'a [u8], index: u32, base_timestamp: i64) -> Self {
-        Self { rest: records, index, base_timestamp }
+        Self { rest: records, index, base_timestamp, is_foreign: false }
+    }
+
+    /// Before the first record of a batch that a Kafka broker has stored.
+    pub(crate) fn foreign(records: &'a [u8], base_timestamp: i64) -> Self {
+        Self { rest: records, index: 0, base_timestamp, is_foreign: true }
     }
 
     /// What has not been walked yet.
@@ -47,9 +55,14 @@ impl<'a> Walk<'a> {
         if attributes != 0 {
             return Err(at(RecordFault::Attributes(attributes)));
         }
-        let timestamp = fields.timestamp(self.base_timestamp).map_err(at)?;
+        let timestamp = match fields.timestamp(self.base_timestamp) {
+            Err(RecordFault::Timestamp(time)) if self.is_foreign => {
+                time.clamp(0, MAX_TIMESTAMP.into()) as i64
+            }
+            timestamp => timestamp.map_err(at)?,
+        };
         let delta = fields.varint("offset delta").map_err(at)?;
-        if u32::try_from(delta) != Ok(index) {
+        if u32::try_from(delta) != Ok(index) && !self.is_foreign {
             return Err(at(RecordFault::OffsetDelta(delta)));
         }
         let key = fields.nullable("key length").map_err(at)?;
@@ -76,7 +89,7 @@ impl<'a> Walk<'a> {
         }
         self.rest = records.0;
         self.index += 1;
-        Ok(RawRecord { timestamp, key, value })
+        Ok(RawRecord { offset_delta: delta, timestamp, key, value })
     }
 }
 

@@ -1,5 +1,8 @@
 //! Consumer groups from outside: made, looked at, set to another place, deleted. Who reads as a member of one needs none of this.
 
+use std::collections::BTreeSet;
+
+use meridian_types::Cursor;
 use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Response, Status};
@@ -110,6 +113,38 @@ impl Admin {
             async move { groups.reset_group(request).await }
         };
         Ok(self.ask_groups(call).await?.value)
+    }
+
+    /// Sets the positions of the cursor's lanes in a group without members, each with its note; other lanes stay as they are. False: the
+    /// group has members, or is not there, and nothing was kept.
+    ///
+    /// # Errors
+    /// [`SdkError`].
+    pub async fn set_positions(
+        &self,
+        stream: &str,
+        group: &str,
+        cursor: &Cursor,
+        notes: Vec<v1::LaneNote>,
+    ) -> Result<bool, SdkError> {
+        let partitions: BTreeSet<u32> = cursor.lanes().map(|(lane, _)| lane.partition.0).collect();
+        let request = v1::CommitRequest {
+            stream: Some(self.client().stream_ref(stream).await?),
+            group: group.to_owned(),
+            member: String::new(),
+            holds: partitions
+                .into_iter()
+                .map(|partition| v1::HeldPartition { partition, epoch: 0 })
+                .collect(),
+            cursor: cursor.to_bytes().into(),
+            may_go_back: true,
+            notes,
+        };
+        let call = |mut groups: Groups| {
+            let request = request.clone();
+            async move { groups.commit(request).await }
+        };
+        Ok(self.ask_groups(call).await?.value.lost.is_empty())
     }
 
     /// Forgets a group without members, and its positions.

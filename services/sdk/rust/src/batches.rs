@@ -1,0 +1,89 @@
+//! Batches that are encoded already, published as they are: for programs that copy logs. All others want a [`Publisher`](crate::Publisher).
+
+use bytes::Bytes;
+use meridian_types::{Lane, Offset, Partition, StreamId};
+use meridian_wire::v1::publish_batches_response::Result as Answered;
+use meridian_wire::{ApiError, v1};
+use tonic::{Response, Status};
+
+use crate::SdkError;
+use crate::client::{Channel, Client, events};
+
+/// Where a batch is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredAt {
+    /// Its lane.
+    pub lane: Lane,
+    /// The offset of its first event.
+    pub first: Offset,
+    /// A batch of this producer with these sequences was there before the call, and stands for it.
+    pub was_there: bool,
+}
+
+impl Client {
+    /// How many batches of a producer a node knows again.
+    pub const BATCHES_AT_ONCE: usize = 5;
+
+    /// Publishes batches (Kafka's RecordBatch v2) to a partition, in their order. What breaks off is sent again, all of it: so they are to be of
+    /// one idempotent producer, and at most [`Client::BATCHES_AT_ONCE`].
+    ///
+    /// # Errors
+    /// [`SdkError`], for the first that is refused; those before it are stored.
+    pub async fn publish_batches(
+        &self,
+        (name, id): (&str, StreamId),
+        partition: Partition,
+        batches: &[Bytes],
+    ) -> Result<Vec<StoredAt>, SdkError> {
+        let stream = self.stream_ref(name).await?;
+        let request = |(request_id, batch): (u64, &Bytes)| v1::PublishBatchesRequest {
+            request_id,
+            stream: Some(stream.clone()),
+            stream_id: id.0,
+            partition: partition.0,
+            batch: batch.clone(),
+            ..v1::PublishBatchesRequest::default()
+        };
+        let requests: Vec<_> = (0..).zip(batches).map(request).collect();
+        let answer =
+            self.call(self.options().attempt_timeout, |channel| send(channel, requests.clone())).await?;
+        let stored = |batch: v1::PublishedBatch| {
+            let first = batch.first?;
+            let lane = Lane::try_from(first.lane.as_ref()?).ok()?;
+            Some(StoredAt {
+                lane,
+                first: Offset(first.offset),
+                was_there: batch.duplicate && !answer.retried,
+            })
+        };
+        let all: Option<Vec<StoredAt>> = answer.value.into_iter().map(stored).collect();
+        all.ok_or_else(|| SdkError::Protocol("a batch was stored, and it is not said where".to_owned()))
+    }
+}
+
+/// One try.
+async fn send(
+    channel: Channel,
+    requests: Vec<v1::PublishBatchesRequest>,
+) -> Result<Response<Vec<v1::PublishedBatch>>, Status> {
+    let sent = requests.len();
+    let mut coming = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
+    let mut answers = Vec::with_capacity(sent);
+    // To the end: a call that is dropped before is reset, and nodes end connections that do so often.
+    while let Some(answer) = coming.message().await? {
+        answers.push(answer);
+    }
+    if answers.len() != sent {
+        return Err(Status::unavailable("the call ended before all was answered"));
+    }
+    answers.sort_by_key(|answer| answer.request_id);
+    let mut stored = Vec::with_capacity(sent);
+    for answer in answers {
+        match answer.result {
+            Some(Answered::Published(batch)) => stored.push(batch),
+            Some(Answered::Error(error)) => return Err(ApiError::from_message(&error).into()),
+            None => stored.push(v1::PublishedBatch::default()),
+        }
+    }
+    Ok(Response::new(stored))
+}

@@ -141,6 +141,11 @@ pub const RULES: &[Rule] = &[
         never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     Rule {
+        name: "meridian-import",
+        may_import: &["meridian-types", "meridian-files", "meridian-tls", "meridian-batch", "meridian-sdk"],
+        never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+    },
+    Rule {
         name: "meridian-cli",
         may_import: &[
             "meridian-types",
@@ -150,6 +155,7 @@ pub const RULES: &[Rule] = &[
             "meridian-batch",
             "meridian-sdk",
             "meridian-backup",
+            "meridian-import",
             "meridian-node",
             "meridian-wire",
         ],
@@ -194,6 +200,7 @@ const ALL: &[&str] = &[
     "meridian-node",
     "meridian-sdk",
     "meridian-backup",
+    "meridian-import",
     "meridian-cli",
 ];
 

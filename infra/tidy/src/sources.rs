@@ -19,7 +19,7 @@ const NOT_IN_A_CORE: [&str; 9] = [
 /// What operators read in the log.
 const LOGGED: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
 /// Files that are pure cores: these, and what lies in folders named after them.
-const CORES: [&str; 41] = [
+const CORES: &[&str] = &[
     "services/shard/src/replica",
     "services/shard/src/rules",
     "services/shard/src/opening",
@@ -49,6 +49,12 @@ const CORES: [&str; 41] = [
     "services/gateway/src/subscribe/read_plan",
     "services/gateway/src/subscribe/time_filter",
     "services/gateway/src/world",
+    "services/import/src/choice",
+    "services/import/src/notes",
+    "services/import/src/offset_map",
+    "services/import/src/properties",
+    "services/import/src/readiness",
+    "services/import/src/sift",
     "services/kafka/src/coordinator/assignors",
     "services/kafka/src/coordinator/classic",
     "services/kafka/src/coordinator/modern",

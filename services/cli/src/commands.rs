@@ -6,8 +6,8 @@ use crate::access::{api_key, auth, grant, service_account, tenant};
 use crate::exit::{self, Failure, Outcome};
 use crate::{
     audit, backup, check, completions, config, consume, context, demo, dev, disk, export, format, gap, group,
-    lag, manual, node, pki, publish, queue, reference, region, serve, shard, stream, support_bundle, top,
-    verify,
+    import, lag, manual, node, pki, publish, queue, reference, region, serve, shard, stream, support_bundle,
+    top, verify,
 };
 
 /// Meridian, a globally distributed event bus: publish in any region, read the same bytes everywhere.
@@ -61,6 +61,9 @@ pub enum Command {
     /// Copies of streams and catalog outside of the cluster: make one, prove it, bring it back.
     #[command(subcommand, after_help = exit::TABLE)]
     Backup(backup::Command),
+    /// Copy what another system has onto the bus, while that goes on running.
+    #[command(subcommand, after_help = exit::TABLE)]
+    Import(import::Command),
     /// Write what is on the bus as the configuration of a tool that manages it from then on.
     #[command(after_help = exit::TABLE)]
     Export(export::Args),
@@ -154,6 +157,7 @@ impl Command {
             Self::Grant(command) => block_on(grant::run(command)),
             Self::Audit(args) => block_on(audit::run(args)),
             Self::Backup(command) => block_on(backup::run(command)),
+            Self::Import(command) => block_on(import::run(command)),
             Self::Export(args) => block_on(export::run(args)),
             Self::Disk(command) => disk::run(&command),
             Self::Context(command) => context::run(command),
@@ -257,6 +261,8 @@ mod tests {
             "meridian backup prune /backups --keep-last 7 --keep-within 30d --dry-run",
             "meridian backup verify s3://bucket/prod --against-cluster --endpoint a:1",
             "meridian backup restore /backups --backup 3 --tenant shop --stream orders --as orders-2 --dry-run --endpoint a:1",
+            "meridian import kafka --bootstrap-server k:9092 --command-config c.properties --topic a,b --dry-run --endpoint a:1",
+            "meridian import kafka --bootstrap-server k:9092 --include shop.* --rename .a=a --until-caught-up --json --endpoint a:1",
             "meridian export --hcl --tenant shop --region us --endpoint a:1",
             "meridian demo --events f.ndjson --key-field tailnum",
             "meridian node drain us-2 --wait --cluster c.json",

@@ -27,6 +27,7 @@ mod format;
 mod gap;
 mod group;
 mod human;
+mod import;
 mod input;
 mod lag;
 mod manual;

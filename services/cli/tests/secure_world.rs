@@ -4,6 +4,8 @@
 mod backup;
 #[path = "world/groups.rs"]
 mod groups;
+#[path = "world/import.rs"]
+mod import;
 #[path = "world/object_store.rs"]
 mod object_store;
 #[path = "world/queues.rs"]

@@ -1,4 +1,4 @@
-"""A service comes from a real Kafka by MirrorMaker 2, as docs/kafka.md says it."""
+"""A service comes from a real Kafka by MirrorMaker 2, as docs/from-kafka.md says it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from libraries import Event, Librdkafka, nodes
 
 HERE = Path(__file__).resolve().parent
 PEERS = HERE / "../../../../benches/peers/kafka"
-MANUAL = HERE / "../../../../docs/kafka.md"
+MANUAL = HERE / "../../../../docs/from-kafka.md"
 
 Start = Callable[..., subprocess.Popen[bytes]]
 

@@ -115,7 +115,8 @@ mod tests {
             let Ok(text) = std::fs::read_to_string(manifest) else { continue };
             let table: toml::Table = text.parse().unwrap();
             let name = table["package"]["name"].as_str().unwrap().replace('-', "_");
-            let is_in_no_node = ["meridian_backup", "meridian_cli"].contains(&name.as_str());
+            let is_in_no_node =
+                ["meridian_backup", "meridian_cli", "meridian_import"].contains(&name.as_str());
             assert!(CRATES.contains(&name.as_str()) || is_in_no_node, "{name}");
         }
     }

@@ -1,0 +1,196 @@
+//! What an import prints: on stdout who can switch, on stderr how far it is.
+
+use std::time::{Duration, Instant};
+
+use meridian_import::{GroupRow, GroupState, Phase, Plan, Progress, State, TopicPlan, TopicRow};
+use serde_json::{Value, json};
+
+use crate::exit::{Exit, Failure, Outcome};
+use crate::{human, output, retention};
+
+const LINE_EVERY: Duration = Duration::from_secs(5);
+
+/// Says what has changed.
+pub struct Report {
+    as_json: bool,
+    /// Then nobody can switch by its word: what comes to Kafka later is not copied.
+    ends_by_itself: bool,
+    before: Option<Progress>,
+    trouble: Option<String>,
+    /// When the last line of figures was printed, and how many events were copied then.
+    said: Option<(Instant, u64)>,
+}
+
+impl Report {
+    pub fn new(as_json: bool, ends_by_itself: bool) -> Self {
+        Self { as_json, ends_by_itself, before: None, trouble: None, said: None }
+    }
+
+    pub fn trouble(&mut self, why: String) {
+        if self.trouble.as_ref() != Some(&why) {
+            eprintln!("meridian: {why}; trying again");
+        }
+        self.trouble = Some(why);
+    }
+
+    pub fn progress(&mut self, now: Progress) -> Result<(), Failure> {
+        if self.trouble.take().is_some() {
+            eprintln!("meridian: Kafka answers again");
+        }
+        if self.as_json {
+            if self.before.as_ref() != Some(&now) {
+                output::json(&to_json(&now))?;
+            }
+        } else {
+            self.figures(&now);
+            if !self.ends_by_itself {
+                news(self.before.as_ref(), &now).into_iter().try_for_each(output::line)?;
+            }
+        }
+        self.before = Some(now);
+        Ok(())
+    }
+
+    pub fn end(&self, last: &Progress) -> Outcome {
+        if self.as_json {
+            output::json(&to_json(last))?;
+        } else {
+            news(None, last).into_iter().take(last.groups.len()).try_for_each(output::line)?;
+            output::line(format_args!("caught up: {}", totals(last)))?;
+        }
+        Ok(if last.left_out.is_empty() { Exit::Ok } else { Exit::NotSo })
+    }
+
+    /// Now and then, unless there is nothing to copy.
+    fn figures(&mut self, now: &Progress) {
+        let copied = sum(now, |topic| topic.copied);
+        let rate = match self.said {
+            Some((at, _)) if at.elapsed() < LINE_EVERY => return,
+            Some((_, before)) if before == copied && sum(now, |topic| topic.lag) == 0 => return,
+            Some((at, before)) => {
+                let rate = copied.saturating_sub(before) as f64 / at.elapsed().as_secs_f64();
+                format!("; {}/s", human::count(rate as u64))
+            }
+            None => String::new(),
+        };
+        eprintln!("{}{rate}", totals(now));
+        self.said = Some((Instant::now(), copied));
+    }
+}
+
+fn sum(progress: &Progress, of: fn(&TopicRow) -> u64) -> u64 {
+    progress.topics.iter().map(of).sum()
+}
+
+fn totals(progress: &Progress) -> String {
+    let mut text = format!(
+        "{} of {} copied, lag {}",
+        human::events(sum(progress, |topic| topic.copied)),
+        human::counted(progress.topics.len() as u64, "topic"),
+        human::count(sum(progress, |topic| topic.lag))
+    );
+    let most = progress.topics.iter().max_by_key(|topic| topic.lag);
+    if let Some(most) = most.filter(|most| most.lag > 0 && progress.topics.len() > 1) {
+        text += &format!(", most in {}", most.topic);
+    }
+    match sum(progress, |topic| topic.undecided) {
+        0 => text,
+        undecided => format!("{text} ({} wait for open transactions)", human::count(undecided)),
+    }
+}
+
+/// A line for each group that stands otherwise than before, and then one for the whole.
+fn news(before: Option<&Progress>, now: &Progress) -> Vec<String> {
+    let changed = now.groups.iter().filter(|row| before.is_none_or(|before| !before.groups.contains(row)));
+    let mut lines: Vec<String> =
+        changed.map(|row| format!("group {} {}", row.group, of_group(row.state).1)).collect();
+    if before.map_or(Phase::Copying, |before| before.phase) != now.phase {
+        let but = match &now.left_out[..] {
+            [] => String::new(),
+            topics => format!(" (not for {}: left out)", topics.join(", ")),
+        };
+        lines.push(format!("{}{but}", of_phase(now.phase).1));
+    }
+    lines
+}
+
+/// For programs, and for people.
+fn of_phase(phase: Phase) -> (&'static str, &'static str) {
+    match phase {
+        Phase::Copying => ("copying", "the copy has fallen behind: wait with switching"),
+        Phase::ReadersCanSwitch => (
+            "readers_can_switch",
+            "READERS CAN SWITCH: the copy has caught up. Stop a group's members, and start them here once it is named as ready",
+        ),
+        Phase::PublishersCanSwitch => (
+            "publishers_can_switch",
+            "READERS AND PUBLISHERS CAN SWITCH: the copy has caught up, and no group has members in Kafka. Stop the publishers, and start them here once Kafka is drained",
+        ),
+        Phase::Drained => (
+            "drained",
+            "KAFKA IS DRAINED: nothing has come for 10 s, and all is here. Start the publishers here, and end this import",
+        ),
+    }
+}
+
+fn of_group(state: GroupState) -> (&'static str, &'static str) {
+    match state {
+        GroupState::InKafka => ("in_kafka", "reads in Kafka; its positions follow"),
+        GroupState::Waits => ("waits", "has stopped in Kafka, and waits for the copy to come as far"),
+        GroupState::Ready => ("ready", "is ready: it has no members in Kafka, and goes on here where it was"),
+        GroupState::Moved => ("moved", "has moved here: its positions are its own now"),
+        GroupState::InBoth => {
+            ("in_both", "reads both here and in Kafka, and handles events twice: stop one side")
+        }
+        GroupState::BadName => ("bad_name", "is left out: names of groups have only a-z A-Z 0-9 . _ -"),
+    }
+}
+
+fn to_json(progress: &Progress) -> Value {
+    let topic = |TopicRow { topic, stream, copied, lag, undecided }: &TopicRow| json!({ "topic": topic, "stream": stream, "copied": copied, "lag": lag, "undecided": undecided });
+    let group = |row: &GroupRow| json!({ "group": row.group, "state": of_group(row.state).0 });
+    json!({
+        "phase": of_phase(progress.phase).0, "copied": sum(progress, |of| of.copied), "lag": sum(progress, |of| of.lag),
+        "topics": progress.topics.iter().map(topic).collect::<Vec<_>>(),
+        "groups": progress.groups.iter().map(group).collect::<Vec<_>>(), "left_out": progress.left_out,
+    })
+}
+
+/// What `--dry-run` shows.
+pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
+    let what = |of: &TopicPlan| match &of.state {
+        State::New => {
+            let made = format!("stream {} is made {}", of.stream, retention::options(&of.settings));
+            ("new", made.trim_end().to_owned())
+        }
+        State::Empty => ("empty", format!("goes into the empty stream {}", of.stream)),
+        State::Begun => ("begun", format!("goes on in stream {}", of.stream)),
+        State::InTheWay(why) => ("in_the_way", format!("cannot be copied: {why}")),
+    };
+    let is_possible = plan.topics.iter().all(|of| !matches!(of.state, State::InTheWay(_)));
+    if as_json {
+        let topics = plan.topics.iter().map(|of| {
+            let (state, what) = what(of);
+            json!({ "topic": of.topic, "stream": of.stream, "partitions": of.partitions, "offsets": of.offsets, "state": state, "what": what })
+        });
+        output::json(
+            &json!({ "possible": is_possible, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
+        )?;
+    } else {
+        let width = plan.topics.iter().map(|of| of.topic.len()).fold("TOPIC".len(), usize::max);
+        output::line(format_args!("{:<width$}  PARTITIONS  {:>14}  WHAT HAPPENS", "TOPIC", "OFFSETS"))?;
+        for of in &plan.topics {
+            let offsets = human::count(of.offsets);
+            output::line(format_args!(
+                "{:<width$}  {:>10}  {offsets:>14}  {}",
+                of.topic,
+                of.partitions,
+                what(of).1
+            ))?;
+        }
+        let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
+        output::line(format_args!("groups: {groups}"))?;
+    }
+    let message = "not all can be copied, and nothing would be; leave topics out with --exclude".to_owned();
+    if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::NotSo, message }) }
+}

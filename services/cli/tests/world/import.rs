@@ -1,0 +1,93 @@
+//! An import as people run it. A Kafka listener stands in for Kafka: with TLS and a password, and offsets that do not begin at 0.
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::backup::json;
+use super::groups::{Member, publish, until};
+use super::{User, World};
+
+#[test]
+fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
+    let user = User(TempDir::new().unwrap());
+    let home = user.0.path();
+    let world = World::start(&user, &home.join("data"), " --secure --kafka");
+    let said = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
+    let broker =
+        || said("data.log").lines().find_map(|line| Some(line.strip_prefix("Kafka in us: ")?.to_owned()));
+    until("dev says where Kafka's clients go", || broker().is_some());
+    let broker = broker().unwrap();
+    let us = "--cluster data/cluster.json --region us";
+    for (file, password) in [("good", said("data/owner.key").trim()), ("bad", "not-this-one")] {
+        let text = format!(
+            "\u{feff}security.protocol=SASL_SSL\r\nssl.truststore.location=data/pki/ca.crt\r\nsasl.mechanism=PLAIN\r\n\
+             sasl.jaas.config=PlainLoginModule required \\\r\n  username=\"ada\" password=\"{password}\";\r\n"
+        );
+        std::fs::write(home.join(file), text).unwrap();
+    }
+    let kafka = format!("import kafka --bootstrap-server {broker} {us}");
+    let import = format!("{kafka} --command-config good --topic orders --rename orders=copy --json");
+    // Each partition's events in their order, without what tells a copy from them.
+    let events = |stream: &str, more: &str| {
+        let read = user.does(&format!("consume {stream} --until-caught-up --with-metadata {us}{more}"));
+        let event =
+            |row: Value| ["partition", "key", "value", "timestamp"].map(|field| row[field].to_string());
+        let mut events: Vec<_> = read.lines().map(json).map(event).collect();
+        events.sort_by_key(|event| event[0].clone());
+        events
+    };
+
+    user.does(&format!("stream create orders --partitions 2 --retention 3d {us}"));
+    publish(&user, 0..50, us);
+    user.does(&format!("stream trim orders --before now --yes {us}"));
+    until("the first events are gone", || events("orders", "").is_empty());
+    user.does(&format!("group create orders billing --from end {us}"));
+    publish(&user, 50..100, us);
+    assert_eq!(events("orders", " --group billing").len(), 50);
+    publish(&user, 100..130, us);
+
+    for (line, code, why) in [
+        (format!("{kafka} --command-config bad"), 3, "correct the user or the password"),
+        (kafka.clone(), 4, "does it want TLS"),
+        (format!("{kafka} --command-config good --topic ordres"), 2, "did you mean orders"),
+        (format!("{kafka} --command-config good --topic orders"), 2, "this very cluster"),
+    ] {
+        let output = user.run(&line);
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {said}");
+        assert!(said.contains(why) && !said.contains("not-this-one"), "{line}: {said}");
+    }
+    let plan = json(&user.does(&format!("{import} --dry-run")));
+    assert_eq!(
+        (&plan["topics"][0]["offsets"], &plan["groups"][0]),
+        (&80.into(), &"billing".into()),
+        "{plan}"
+    );
+    assert!(!user.does(&format!("stream list {us}")).contains("copy"));
+
+    // Run twice, the later one goes on; killed, the next one does.
+    let mut first =
+        user.command(&import).stdout(std::fs::File::create(home.join("first")).unwrap()).spawn().unwrap();
+    until("the first has caught up", || said("first").contains("publishers_can_switch"));
+    let second = Member::start(&user, "second", &import);
+    user.does(&format!("stream update orders --partitions 3 {us}"));
+    publish(&user, 130..200, us);
+    until("the first ends", || first.try_wait().unwrap().is_some());
+    assert!(String::from_utf8(first.wait_with_output().unwrap().stderr).unwrap().contains("taken over"));
+    until("the second has all", || said("second").contains("\"copied\":150"));
+    drop(second);
+    publish(&user, 200..220, us);
+    let last = |printed: String| json(printed.lines().last().unwrap());
+    let end = last(user.does(&format!("{import} --until-caught-up")));
+    assert_eq!((&end["copied"], &end["groups"][0]["state"]), (&170.into(), &"ready".into()), "{end}");
+    let copied = events("copy", "");
+    assert!(copied.iter().flatten().all(|field| field != "null"), "{:?}", copied[0]);
+    assert_eq!(copied, events("orders", ""));
+
+    // The group goes on with the same events, and is not put back afterwards.
+    let read_on = events("copy", " --group billing");
+    assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
+    assert!(events("copy", " --group billing").is_empty());
+    assert_eq!((read_on.len(), read_on), (120, events("orders", " --group billing")));
+    world.end();
+}

@@ -1,0 +1,104 @@
+//! Which topics and groups are copied, and what their streams are called. Pure.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use meridian_types::StreamName;
+use regex_lite::Regex;
+
+/// A regular expression for whole names, as Kafka's tools take it.
+#[derive(Clone, Debug)]
+pub struct Pattern(Regex);
+
+impl FromStr for Pattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let whole = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
+        whole.map(Self).map_err(|error| format!("no regular expression ({error}); any characters are .*"))
+    }
+}
+
+/// What is copied.
+#[derive(Clone, Debug, Default)]
+pub struct Choice {
+    /// These topics, which must be there.
+    pub topics: Vec<String>,
+    /// And those that match. With neither: all.
+    pub include: Vec<Pattern>,
+    /// But not those that match this, unless they are named.
+    pub exclude: Vec<Pattern>,
+    /// The streams of topics, where they are called otherwise.
+    pub renames: BTreeMap<String, StreamName>,
+    /// The groups that match; none: all.
+    pub groups: Vec<Pattern>,
+    /// No group at all.
+    pub no_groups: bool,
+}
+
+impl Choice {
+    pub(crate) fn has_topic(&self, name: &str, is_internal: bool) -> bool {
+        let is_all = self.topics.is_empty() && self.include.is_empty();
+        let is_matched = (is_all || matches(&self.include, name)) && !matches(&self.exclude, name);
+        self.topics.iter().any(|named| named == name) || (is_matched && !is_internal && !is_of_a_tool(name))
+    }
+
+    pub(crate) fn has_group(&self, name: &str) -> bool {
+        self.groups.is_empty() || matches(&self.groups, name)
+    }
+
+    /// What a topic's stream is called, or why it can have none.
+    pub(crate) fn stream(&self, topic: &str) -> Result<StreamName, String> {
+        match self.renames.get(topic) {
+            Some(name) => Ok(name.clone()),
+            None => StreamName::new(topic)
+                .map_err(|error| format!("{error}: give it another with --rename={topic}=NAME")),
+        }
+    }
+}
+
+fn matches(patterns: &[Pattern], name: &str) -> bool {
+    patterns.iter().any(|pattern| pattern.0.is_match(name))
+}
+
+/// What brokers and MirrorMaker keep for themselves without saying so.
+fn is_of_a_tool(name: &str) -> bool {
+    name.starts_with("__") || name.starts_with("_confluent") || name.ends_with(".internal")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const THERE: [&str; 6] = ["orders", "orders-dead", "my-orders", "_schemas", "__state", "mm2.a.internal"];
+
+    fn chosen(choice: &Choice) -> Vec<&'static str> {
+        THERE.into_iter().filter(|name| choice.has_topic(name, false)).collect()
+    }
+
+    #[test]
+    fn without_a_word_all_but_internal_topics_are_meant() {
+        assert_eq!(chosen(&Choice::default()), THERE[..4]);
+        assert!(!Choice::default().has_topic("orders", true));
+    }
+
+    #[test]
+    fn patterns_are_for_whole_names_and_a_name_goes_before_them() {
+        let choice = Choice {
+            topics: vec!["__state".to_owned()],
+            include: vec!["orders.*|x".parse().unwrap()],
+            exclude: vec![".*-dead".parse().unwrap(), "__.*".parse().unwrap()],
+            ..Choice::default()
+        };
+        assert_eq!(chosen(&choice), ["orders", "__state"]);
+        assert!("*".parse::<Pattern>().unwrap_err().contains(".*"));
+    }
+
+    #[test]
+    fn a_name_that_no_stream_can_have_takes_another() {
+        let mut choice = Choice::default();
+        assert!(choice.stream(".hidden").unwrap_err().contains("--rename=.hidden=NAME"));
+        choice.renames.insert(".hidden".to_owned(), "shown".parse().unwrap());
+        assert_eq!(choice.stream(".hidden").unwrap().as_str(), "shown");
+    }
+}

@@ -1,0 +1,313 @@
+//! An import under way. Tasks copy; whoever runs it has it look again and again: for leaders, topics and partitions that are new, at the groups,
+//! and how far it is. Dropping it ends it, at any moment and without harm.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kafka_protocol::messages::BrokerId;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::copier::{Copies, copy_from};
+use crate::groups::{GroupRow, GroupState, Groups};
+use crate::kafka::{Edge, Place, Topic};
+use crate::notes::{Says, Source};
+use crate::offset_map::KafkaOffset;
+use crate::partition::PartitionCopy;
+use crate::plan::{Plan, Planner, State, TopicPlan, places};
+use crate::readiness::{Facts, Phase};
+use crate::{AT_ONCE, ImportError};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// How far an import is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// Who can switch.
+    pub phase: Phase,
+    /// All that Kafka had committed when the import began is here, and so are the positions of the groups.
+    pub has_caught_up: bool,
+    /// By name.
+    pub topics: Vec<TopicRow>,
+    /// By name.
+    pub groups: Vec<GroupRow>,
+    /// Topics that came since, and cannot be copied.
+    pub left_out: Vec<String>,
+}
+
+/// How far a topic is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicRow {
+    /// Its name.
+    pub topic: String,
+    /// That of its stream.
+    pub stream: String,
+    /// Events, those of earlier runs too.
+    pub copied: u64,
+    /// Offsets that Kafka has and that are not copied: at most so many events.
+    pub lag: u64,
+    /// Those of them that wait for a transaction to end.
+    pub undecided: u64,
+}
+
+/// A topic that is copied.
+struct Taken {
+    source: Source,
+    copies: Copies,
+}
+
+/// Where partitions end.
+type Ends = HashMap<Place, KafkaOffset>;
+
+/// An import under way.
+pub struct Import {
+    planner: Planner,
+    taken: BTreeMap<String, Taken>,
+    /// Topics that Kafka does not show any more.
+    gone: BTreeSet<String>,
+    left_out: BTreeSet<String>,
+    groups: Groups,
+    copies: watch::Sender<Copies>,
+    copiers: JoinSet<ImportError>,
+    brokers: BTreeSet<BrokerId>,
+    /// What the copy is to reach next, and when Kafka ended there.
+    goal: Option<(Instant, Ends)>,
+    /// That time of the last one that it has reached.
+    reached: Option<Instant>,
+    /// Since when partitions end where they do.
+    ends: (Instant, Ends),
+    /// When the next look is due, and when the last one worked.
+    due: Instant,
+    looked: Instant,
+}
+
+impl Import {
+    /// Makes the streams, and takes them over from whichever run had them.
+    ///
+    /// # Errors
+    /// [`ImportError`]; nothing is changed if anything is in the way.
+    pub async fn begin(Plan { topics, planner, .. }: Plan) -> Result<Self, ImportError> {
+        let in_the_way = topics.iter().filter_map(|plan| match &plan.state {
+            State::InTheWay(why) => Some(format!("\ntopic {}: {why}", plan.topic)),
+            _ => None,
+        });
+        let in_the_way: String = in_the_way.collect();
+        if !in_the_way.is_empty() {
+            return Err(ImportError::Input(format!("nothing was changed.{in_the_way}")));
+        }
+        let mut taken = BTreeMap::new();
+        for plan in &topics {
+            taken.insert(plan.topic.clone(), take(&planner, plan, None).await?);
+        }
+        let now = Instant::now();
+        Ok(Self {
+            planner,
+            taken,
+            gone: BTreeSet::new(),
+            left_out: BTreeSet::new(),
+            groups: Groups::default(),
+            copies: watch::Sender::default(),
+            copiers: JoinSet::new(),
+            brokers: BTreeSet::new(),
+            goal: None,
+            reached: None,
+            ends: (now, Ends::new()),
+            due: now,
+            looked: now,
+        })
+    }
+
+    /// Copies on for a moment, and says how far it is; or why Kafka does not say so now.
+    ///
+    /// # Errors
+    /// [`ImportError`]: it cannot go on.
+    pub async fn next(&mut self) -> Result<Result<Progress, String>, ImportError> {
+        tokio::select! {
+            biased;
+            Some(ended) = self.copiers.join_next() => {
+                return Err(ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
+            }
+            () = tokio::time::sleep_until(self.due.into()) => {}
+        }
+        let looked = Box::pin(self.look()).await;
+        self.due = Instant::now() + LOOK_EVERY;
+        let (since, why) = match looked {
+            Ok(progress) => {
+                self.looked = Instant::now();
+                let troubles = self.copies.borrow().iter().filter_map(|copy| copy.state().trouble).min();
+                // A leader that has moved is no trouble yet.
+                match troubles.filter(|(since, _)| since.elapsed() > 2 * LOOK_EVERY) {
+                    Some(trouble) => trouble,
+                    None => return Ok(Ok(progress)),
+                }
+            }
+            Err(ImportError::Unreachable(why)) => (self.looked, why),
+            Err(error) => return Err(error),
+        };
+        if since.elapsed() > self.planner.shared.patience {
+            let waited = since.elapsed().as_secs();
+            return Err(ImportError::Unreachable(format!(
+                "{why}; gave up after {waited} s. Run the same again to go on"
+            )));
+        }
+        Ok(Err(why))
+    }
+
+    /// What has happened that the user is to hear of, since this was last asked.
+    pub fn remarks(&self) -> Vec<String> {
+        std::mem::take(&mut self.planner.shared.remarks.lock())
+    }
+
+    async fn look(&mut self) -> Result<Progress, ImportError> {
+        let shared = Arc::clone(&self.planner.shared);
+        let there = shared.kafka.topics().await?;
+        // First, so that a new topic that is not ready holds up no other.
+        self.follow(&there)?;
+        if self.take_new(&there).await? {
+            self.follow(&there)?;
+        }
+        let copies = self.copies.borrow().clone();
+        let led: Vec<_> = copies.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
+        let now = Instant::now();
+        let stable = shared.kafka.edges(&led, Edge::Stable).await?;
+        let ends = shared.kafka.edges(&led, Edge::End).await?;
+        if self.ends.1 != ends {
+            self.ends = (now, ends.clone());
+        }
+        // Before the groups, whose positions are then of all that was reached.
+        let has_reached = |goal: &Ends| {
+            copies.iter().all(|copy| goal.get(&copy.place).is_some_and(|end| *end <= copy.state().next))
+        };
+        let is_of_all = |goal: &Ends| copies.iter().all(|copy| goal.contains_key(&copy.place));
+        match &self.goal {
+            _ if has_reached(&stable) => (self.reached, self.goal) = (Some(now), Some((now, stable.clone()))),
+            Some((at, goal)) if has_reached(goal) => {
+                (self.reached, self.goal) = (Some(*at), Some((now, stable.clone())))
+            }
+            Some((_, goal)) if is_of_all(goal) => {}
+            _ => self.goal = Some((now, stable.clone())),
+        }
+
+        let choice = &self.planner.choice;
+        let in_kafka = if choice.no_groups {
+            Vec::new()
+        } else {
+            shared.kafka.groups(|name| choice.has_group(name)).await?
+        };
+        shared.journal.refresh().await?;
+        copies.iter().try_for_each(|copy| shared.journal.check_own((&copy.stream, copy.lane.stream)))?;
+        let by_place = copies.iter().map(|copy| (&copy.place, (copy, ends[&copy.place]))).collect();
+        let groups = self.groups.copy(&shared.client.admin(), in_kafka, &by_place).await?;
+
+        let topics: Vec<TopicRow> =
+            self.taken.iter().map(|(name, taken)| row(name, taken, &stable, &ends)).collect();
+        let reads = |row: &GroupRow| {
+            matches!(row.state, GroupState::InKafka | GroupState::InBoth | GroupState::Waits)
+        };
+        let facts = Facts {
+            behind: self.reached.map(|reached| now - reached),
+            lag: topics.iter().map(|topic| topic.lag).sum(),
+            quiet: now - self.ends.0,
+            has_readers: groups.iter().any(reads),
+        };
+        let left_out = self.left_out.iter().cloned().collect();
+        Ok(Progress { phase: facts.phase(), has_caught_up: self.reached.is_some(), topics, groups, left_out })
+    }
+
+    /// Has each partition read from its leader.
+    fn follow(&mut self, there: &BTreeMap<String, Topic>) -> Result<(), ImportError> {
+        let shared = &self.planner.shared;
+        let mut all = Copies::new();
+        for (name, taken) in &self.taken {
+            let Some(topic) = there.get(name) else {
+                if self.gone.insert(name.clone()) {
+                    shared.remark(format!(
+                        "Kafka does not show topic {name} any more; what was copied of it stays"
+                    ));
+                }
+                continue;
+            };
+            self.gone.remove(name);
+            if let Some(why) = taken.source.differs(&topic.source) {
+                return Err(ImportError::Input(format!(
+                    "the stream of topic {name} cannot go on, as {why}; delete it, or choose another with --rename {name}=NAME"
+                )));
+            }
+            for (at, copy) in taken.copies.iter().enumerate() {
+                copy.follow(topic.leaders.get(at).copied().flatten());
+                all.push(Arc::clone(copy));
+            }
+        }
+        let leaders: BTreeSet<BrokerId> = all.iter().filter_map(|copy| copy.state().leader).collect();
+        self.copies.send_replace(all);
+        for broker in leaders.into_iter().filter(|broker| self.brokers.insert(*broker)) {
+            self.copiers.spawn(copy_from(Arc::clone(shared), broker, self.copies.subscribe()));
+        }
+        Ok(())
+    }
+
+    /// Takes topics and partitions that have come. False: there are none.
+    async fn take_new(&mut self, there: &BTreeMap<String, Topic>) -> Result<bool, ImportError> {
+        let (planner, mut has_more) = (&self.planner, false);
+        self.left_out.retain(|name| there.contains_key(name));
+        for (name, topic) in there {
+            let before = self.taken.get(name);
+            let is_known = before.is_some_and(|taken| taken.copies.len() >= topic.leaders.len());
+            if is_known || self.left_out.contains(name) || !planner.wants(topic) {
+                continue;
+            }
+            let plan = planner.look(topic, there).await?;
+            match &plan.state {
+                State::InTheWay(why) if before.is_some() => {
+                    return Err(ImportError::Input(format!("topic {name}: {why}")));
+                }
+                State::InTheWay(why) => {
+                    planner.shared.remark(format!("the new topic {name} is left out: {why}"));
+                    self.left_out.insert(name.clone());
+                }
+                _ => {
+                    planner.shared.remark(match before {
+                        Some(_) => format!("topic {name} has {} partitions now", plan.partitions),
+                        None => format!("the new topic {name} is copied too"),
+                    });
+                    let taken = take(planner, &plan, before).await?;
+                    self.taken.insert(name.clone(), taken);
+                    has_more = true;
+                }
+            }
+        }
+        Ok(has_more)
+    }
+}
+
+/// Gets a topic's stream ready, and finds out how far the partitions are that this run does not have yet.
+async fn take(planner: &Planner, plan: &TopicPlan, before: Option<&Taken>) -> Result<Taken, ImportError> {
+    let (shared, source) = (&planner.shared, plan.source.clone());
+    let id = planner.prepare(plan).await?;
+    if before.is_none() {
+        shared.journal.note((&plan.stream, id), Says::Takes(source.clone())).await?;
+    }
+    let latest = shared.client.latest(&plan.stream).await?;
+    let mut copies = before.map(|taken| taken.copies.clone()).unwrap_or_default();
+    let opened = places(&plan.topic).take(plan.partitions as usize).skip(copies.len());
+    let opened = opened.map(|place| PartitionCopy::open(shared, (place, source.id), (&plan.stream, &latest)));
+    let opened: Copies = stream::iter(opened).buffered(AT_ONCE).try_collect().await?;
+    copies.extend(opened);
+    Ok(Taken { source, copies })
+}
+
+fn row(topic: &str, taken: &Taken, stable: &Ends, ends: &Ends) -> TopicRow {
+    let mut row = TopicRow { topic: topic.to_owned(), ..TopicRow::default() };
+    for copy in &taken.copies {
+        let state = copy.state();
+        row.stream.clone_from(&copy.stream);
+        row.copied += state.tail.copied;
+        if let (Some(stable), Some(end)) = (stable.get(&copy.place), ends.get(&copy.place)) {
+            row.lag += state.next.until(*end);
+            row.undecided += state.next.max(*stable).until(*end);
+        }
+    }
+    row
+}

@@ -1,0 +1,128 @@
+//! The stream of the notes: written, and read back. A note counts once it was read, as only then it is known who came before.
+
+use std::time::Duration;
+
+use meridian_sdk::{Client, Consumer, ConsumerOptions, Event, Item, Publisher, PublisherOptions, Reason, v1};
+use meridian_types::{Offset, Origin, Partition, StreamId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::OnceCell;
+use uuid::Uuid;
+
+use crate::error::{ImportError, unless};
+use crate::notes::{Book, Note, Says};
+use crate::offset_map::OffsetMap;
+
+/// The stream in which imports note how far they are.
+pub const NOTES: &str = "_kafka-import";
+
+/// The notes that were made in this region.
+pub(crate) struct Journal {
+    client: Client,
+    patience: Duration,
+    run: Uuid,
+    book: Mutex<Book>,
+    reader: tokio::sync::Mutex<Reader>,
+    publisher: OnceCell<Publisher>,
+}
+
+struct Reader {
+    consumer: Consumer,
+    next: Offset,
+}
+
+impl Journal {
+    /// Reads what there is. Changes nothing.
+    pub async fn open(client: &Client, patience: Duration) -> Result<Self, ImportError> {
+        let options = ConsumerOptions { timeout: patience, ..ConsumerOptions::default() };
+        let reader = Reader { consumer: client.consumer(NOTES, options)?, next: Offset::ZERO };
+        let journal = Self {
+            client: client.clone(),
+            patience,
+            run: Uuid::new_v4(),
+            book: Mutex::default(),
+            reader: reader.into(),
+            publisher: OnceCell::new(),
+        };
+        journal.refresh().await?;
+        Ok(journal)
+    }
+
+    /// Reads what others have noted since.
+    pub async fn refresh(&self) -> Result<(), ImportError> {
+        let Some(latest) = unless(Reason::StreamNotFound, self.client.latest(NOTES).await)? else {
+            return Ok(());
+        };
+        self.read(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await
+    }
+
+    /// Notes something.
+    ///
+    /// # Errors
+    /// Also that another run has the stream.
+    pub async fn note(&self, (name, stream): (&str, StreamId), says: Says) -> Result<(), ImportError> {
+        let publisher = self.publisher.get_or_try_init(|| self.publisher()).await?;
+        let note = serde_json::to_vec(&Note { run: self.run, stream, says }).map_err(spoiled)?;
+        let event = Event { partition: Some(Partition(0)), ..Event::new(note) };
+        let stored = publisher.send(event).await?.await?;
+        self.read(stored.lane.origin, stored.offset.plus(1)).await?;
+        self.check_own((name, stream))
+    }
+
+    /// Whether this run still has a stream, for all that was read.
+    pub fn check_own(&self, (name, stream): (&str, StreamId)) -> Result<(), ImportError> {
+        if self.book().of(stream).is_some_and(|noted| noted.run == self.run) {
+            return Ok(());
+        }
+        Err(ImportError::Refused(format!(
+            "another import has taken over stream {name}, so this one ends; nothing is stored twice"
+        )))
+    }
+
+    pub fn book(&self) -> MutexGuard<'_, Book> {
+        self.book.lock()
+    }
+
+    /// Asks the map of a partition.
+    pub fn map<T>(&self, stream: StreamId, partition: Partition, ask: impl FnOnce(&OffsetMap) -> T) -> T {
+        match self.book().of(stream).and_then(|noted| noted.maps.get(&partition)) {
+            Some(map) => ask(map),
+            None => ask(&OffsetMap::default()),
+        }
+    }
+
+    async fn publisher(&self) -> Result<Publisher, ImportError> {
+        let admin = self.client.admin();
+        if unless(Reason::StreamNotFound, admin.get_stream(NOTES).await)?.is_none() {
+            admin.create_stream(NOTES, v1::StreamSettings { partitions: 1, ..Default::default() }).await?;
+        }
+        let options = PublisherOptions { progress_timeout: self.patience, ..PublisherOptions::default() };
+        Ok(self.client.publisher(NOTES, options).await?)
+    }
+
+    async fn read(&self, origin: Origin, end: Offset) -> Result<(), ImportError> {
+        let mut reader = self.reader.lock().await;
+        while reader.next < end {
+            let item = tokio::time::timeout(self.patience, reader.consumer.next()).await;
+            match item
+                .map_err(|_| ImportError::Unreachable(format!("stream {NOTES} gives nothing in time")))??
+            {
+                Item::Event(event) if event.lane.origin == origin && event.offset == reader.next => {
+                    let note = serde_json::from_slice(&event.value.unwrap_or_default()).map_err(spoiled)?;
+                    self.book().add(note);
+                    reader.next = event.offset.plus(1);
+                }
+                Item::Event(event) if event.lane.origin != origin => {}
+                Item::Gap(gap) if gap.lane.origin != origin => {}
+                Item::Mark(mark) if mark.cursor.next(origin, Partition(0)) <= reader.next => {}
+                _ => return Err(spoiled("some of it is gone")),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn spoiled(why: impl std::fmt::Display) -> ImportError {
+    ImportError::Refused(format!(
+        "stream {NOTES} is not as imports have left it ({why}); to begin anew, delete it and the streams that were copied"
+    ))
+}

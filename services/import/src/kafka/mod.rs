@@ -1,0 +1,136 @@
+//! A client of Kafka that only reads. Flows in: questions. Flows out: what brokers say, after one try: what may work later is
+//! [`ImportError::Unreachable`], and whoever asked tries again.
+
+mod connection;
+mod groups;
+mod log;
+mod scram;
+mod topics;
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::BrokerId;
+use kafka_protocol::protocol::Request;
+use parking_lot::Mutex;
+
+use self::connection::Connection;
+pub(crate) use self::groups::{Committed, Group};
+pub(crate) use self::log::{Edge, Place, Read};
+pub(crate) use self::topics::{Configs, Topic};
+use crate::ImportError;
+use crate::settings::{Address, Settings};
+
+/// A cluster.
+pub(crate) struct Kafka {
+    settings: Settings,
+    /// As the last metadata said.
+    brokers: Mutex<BTreeMap<BrokerId, Address>>,
+    /// Who gave that.
+    answered: Mutex<Option<Address>>,
+    idle: Mutex<HashMap<Address, Vec<Connection>>>,
+}
+
+impl Kafka {
+    /// Does not connect yet.
+    pub fn new(settings: Settings) -> Self {
+        Self { settings, brokers: Mutex::default(), answered: Mutex::default(), idle: Mutex::default() }
+    }
+
+    /// Asks a broker, in the highest of these versions that it takes.
+    async fn ask<R: Request>(
+        &self,
+        broker: BrokerId,
+        spoken: RangeInclusive<i16>,
+        request: impl Fn(i16) -> R,
+    ) -> Result<R::Response, ImportError> {
+        let address = self.brokers.lock().get(&broker).cloned();
+        let address =
+            address.ok_or_else(|| ImportError::Unreachable(format!("broker {} is away", broker.0)))?;
+        self.ask_at(&address, spoken, request).await.map_err(|error| match error {
+            ImportError::Unreachable(why) if !self.settings.servers.contains(&address) => {
+                ImportError::Unreachable(format!(
+                    "{why} (where broker {} says it is: advertised.listeners)",
+                    broker.0
+                ))
+            }
+            error => error,
+        })
+    }
+
+    /// The same, of the first that answers.
+    async fn ask_any<R: Request>(
+        &self,
+        spoken: RangeInclusive<i16>,
+        request: impl Fn(i16) -> R,
+    ) -> Result<R::Response, ImportError> {
+        let mut addresses: Vec<Address> = self.answered.lock().iter().cloned().collect();
+        for address in self.settings.servers.iter().chain(self.brokers.lock().values()) {
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        let mut troubles = Vec::new();
+        for address in addresses {
+            match self.ask_at(&address, spoken.clone(), &request).await {
+                Err(ImportError::Unreachable(why)) => troubles.push(why),
+                answer => {
+                    *self.answered.lock() = Some(address);
+                    return answer;
+                }
+            }
+        }
+        Err(ImportError::Unreachable(troubles.join("; ")))
+    }
+
+    async fn ask_at<R: Request>(
+        &self,
+        address: &Address,
+        spoken: RangeInclusive<i16>,
+        request: impl Fn(i16) -> R,
+    ) -> Result<R::Response, ImportError> {
+        let mut idle = self.idle.lock().get_mut(address).and_then(Vec::pop);
+        loop {
+            let is_new = idle.is_none();
+            let mut connection = match idle.take() {
+                Some(connection) => connection,
+                None => Box::pin(Connection::open(address, &self.settings)).await?,
+            };
+            let version = connection.version::<R>(spoken.clone())?;
+            match connection.ask(&request(version), version).await {
+                Ok(answer) => {
+                    self.idle.lock().entry(address.clone()).or_default().push(connection);
+                    return Ok(answer);
+                }
+                // Brokers end connections that were idle, or whose sign-in is too old.
+                Err(_) if !is_new => {}
+                // They end those without a word that do not sign in.
+                Err(error) if self.settings.login.is_none() && self.answered.lock().is_none() => {
+                    return Err(ImportError::Unreachable(format!(
+                        "{error}; if one has to sign in there, name a file with security.protocol=SASL_… as --command-config"
+                    )));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// What an error code means that a broker gave for something.
+fn check(code: i16, what: impl Fn() -> String) -> Result<(), ImportError> {
+    use ResponseError::{ClusterAuthorizationFailed, GroupAuthorizationFailed, TopicAuthorizationFailed};
+    match ResponseError::try_from_code(code) {
+        None => Ok(()),
+        Some(TopicAuthorizationFailed | GroupAuthorizationFailed | ClusterAuthorizationFailed) => {
+            Err(ImportError::Refused(format!(
+                "Kafka does not let this user read {}: it needs Read and DescribeConfigs on topics, and Describe on groups",
+                what()
+            )))
+        }
+        Some(error) if error.is_retriable() || error == ResponseError::UnknownServerError => {
+            Err(ImportError::Unreachable(format!("Kafka cannot give {} now ({error})", what())))
+        }
+        Some(error) => Err(ImportError::Refused(format!("Kafka refuses to give {}: {error}", what()))),
+    }
+}

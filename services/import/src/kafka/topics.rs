@@ -1,0 +1,68 @@
+//! Which topics there are, who leads their partitions, and how they are configured.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::{BrokerId, DescribeConfigsRequest, MetadataRequest};
+
+use super::{Kafka, check};
+use crate::ImportError;
+use crate::notes::Source;
+use crate::settings::Address;
+
+/// Kafka's number for this kind of resource.
+const TOPIC: i8 = 2;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Topic {
+    pub source: Source,
+    pub is_internal: bool,
+    /// By partition; none: it has no leader now.
+    pub leaders: Vec<Option<BrokerId>>,
+}
+
+/// A topic's configuration, with the brokers' defaults.
+pub(crate) type Configs = BTreeMap<String, String>;
+
+impl Kafka {
+    /// All that this user may see, by name. Asking for all makes none.
+    pub async fn topics(&self) -> Result<BTreeMap<String, Topic>, ImportError> {
+        let answer = self.ask_any(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
+        let brokers = answer.brokers.iter().filter_map(|broker| {
+            Some((
+                broker.node_id,
+                Address { host: broker.host.to_string(), port: broker.port.try_into().ok()? },
+            ))
+        });
+        let brokers: BTreeMap<BrokerId, Address> = brokers.collect();
+        if brokers.is_empty() {
+            return Err(ImportError::Unreachable("Kafka names no broker: it may be starting".to_owned()));
+        }
+        *self.brokers.lock() = brokers;
+        let cluster = answer.cluster_id.unwrap_or_default().to_string();
+        let topics = answer.topics.into_iter().filter_map(|mut topic| {
+            let name = topic.name?.to_string();
+            topic.partitions.sort_by_key(|partition| partition.partition_index);
+            let leaders =
+                topic.partitions.iter().map(|of| Some(of.leader_id).filter(|id| id.0 >= 0)).collect();
+            let source = Source { cluster: cluster.clone(), topic: name.clone(), id: topic.topic_id };
+            Some((name, Topic { source, is_internal: topic.is_internal, leaders }))
+        });
+        Ok(topics.collect())
+    }
+
+    pub async fn configs(&self, topic: &str) -> Result<Configs, ImportError> {
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(TOPIC)
+            .with_resource_name(topic.to_owned().into())
+            .with_configuration_keys(None);
+        let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
+        let mut configs = Configs::new();
+        for result in self.ask_any(1..=4, request).await?.results {
+            check(result.error_code, || format!("the configuration of topic {topic}"))?;
+            let set = result.configs.into_iter();
+            configs.extend(set.filter_map(|one| Some((one.name.to_string(), one.value?.to_string()))));
+        }
+        Ok(configs)
+    }
+}

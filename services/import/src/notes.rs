@@ -1,0 +1,136 @@
+//! What imports note, and what follows from it for whoever reads all of it in its order. Pure.
+
+use std::collections::HashMap;
+
+use meridian_types::{Partition, StreamId};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::offset_map::{OffsetMap, Step};
+
+/// One event of the notes' stream, as JSON. Later releases must read what this one writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Note {
+    /// Chosen by each run for itself.
+    pub run: Uuid,
+    pub stream: StreamId,
+    pub says: Says,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Says {
+    /// This run copies that topic into the stream. What others note from now on does not count.
+    Takes(Source),
+    /// Where the events are that it is about to store.
+    Offsets { partition: Partition, steps: Vec<Step> },
+    /// The run before it had stored events of these numbers after all: its last offsets do not count.
+    Undo { partition: Partition },
+}
+
+/// A topic, told from any other of its name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Source {
+    pub cluster: String,
+    pub topic: String,
+    /// Nil before Kafka 2.8.
+    pub id: Uuid,
+}
+
+impl Source {
+    /// Why what was copied from there does not go on with another topic.
+    pub fn differs(&self, now: &Self) -> Option<String> {
+        if self.cluster != now.cluster {
+            Some(format!("it is a copy from another Kafka, cluster {}", self.cluster))
+        } else if self.topic != now.topic {
+            Some(format!("it is a copy of topic {}", self.topic))
+        } else if self.id != now.id && !self.id.is_nil() && !now.id.is_nil() {
+            Some("the topic was deleted and made again since it was copied there".to_owned())
+        } else {
+            None
+        }
+    }
+}
+
+/// What is noted of a stream.
+#[derive(Debug)]
+pub(crate) struct Noted {
+    pub run: Uuid,
+    pub source: Source,
+    pub maps: HashMap<Partition, OffsetMap>,
+}
+
+/// What is noted of all.
+#[derive(Debug, Default)]
+pub(crate) struct Book(HashMap<StreamId, Noted>);
+
+impl Book {
+    pub fn of(&self, stream: StreamId) -> Option<&Noted> {
+        self.0.get(&stream)
+    }
+
+    pub fn add(&mut self, Note { run, stream, says }: Note) {
+        let own = self.0.get_mut(&stream).filter(|noted| noted.run == run);
+        match (says, own) {
+            (Says::Takes(source), _) => {
+                let before = self.0.remove(&stream).filter(|noted| noted.source.differs(&source).is_none());
+                let maps = before.map(|noted| noted.maps).unwrap_or_default();
+                self.0.insert(stream, Noted { run, source, maps });
+            }
+            (Says::Offsets { partition, steps }, Some(own)) => {
+                own.maps.entry(partition).or_default().change(&steps);
+            }
+            (Says::Undo { partition }, Some(own)) => own.maps.entry(partition).or_default().undo(),
+            (_, None) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::offset_map::KafkaOffset;
+
+    fn source(id: u128) -> Source {
+        Source { cluster: "c".to_owned(), topic: "t".to_owned(), id: Uuid::from_u128(id) }
+    }
+
+    #[test]
+    fn what_a_run_notes_after_another_has_taken_over_does_not_count() {
+        let mut book = Book::default();
+        let offsets = |number, at| Says::Offsets {
+            partition: Partition(0),
+            steps: vec![Step(number, KafkaOffset(at))],
+        };
+        let takes = Says::Takes(source(1));
+        for (run, says) in [(1, takes.clone()), (1, offsets(0, 5)), (2, takes), (1, offsets(3, 50))] {
+            book.add(Note { run: Uuid::from_u128(run), stream: StreamId(9), says });
+        }
+        let noted = book.of(StreamId(9)).unwrap();
+        assert_eq!(noted.run, Uuid::from_u128(2));
+        assert_eq!(noted.maps[&Partition(0)].offset_of(3), Some(KafkaOffset(8)));
+    }
+
+    #[test]
+    fn a_topic_that_is_made_again_is_another_but_not_one_that_got_an_id() {
+        assert!(source(1).differs(&source(2)).unwrap().contains("made again"));
+        assert_eq!(source(0).differs(&source(2)), None);
+    }
+
+    #[test]
+    fn what_is_in_streams_already_is_read() {
+        let nil = Uuid::nil();
+        for (text, says) in [
+            (format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil}"}}}}"#), Says::Takes(source(0))),
+            (r#"{"undo":{"partition":2}}"#.to_owned(), Says::Undo { partition: Partition(2) }),
+            (
+                r#"{"offsets":{"partition":2,"steps":[[3,12]]}}"#.to_owned(),
+                Says::Offsets { partition: Partition(2), steps: vec![Step(3, KafkaOffset(12))] },
+            ),
+        ] {
+            let note: Note =
+                serde_json::from_str(&format!(r#"{{"run":"{nil}","stream":9,"says":{text}}}"#)).unwrap();
+            assert_eq!(note, Note { run: nil, stream: StreamId(9), says });
+        }
+    }
+}

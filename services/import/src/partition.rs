@@ -1,0 +1,302 @@
+//! The copy of one partition. Flows in: what its leader gives. Flows out: notes, and then the batches that they are of. Must never send an
+//! event under another number than the notes give it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kafka_protocol::messages::BrokerId;
+use meridian_batch::reissue;
+use meridian_sdk::{Client, Latest, Reason, SdkError};
+use meridian_types::limits::EVENT_BYTES;
+use meridian_types::{Lane, Offset, StreamId};
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use crate::ImportError;
+use crate::journal::Journal;
+use crate::kafka::{Edge, Kafka, Place, Read};
+use crate::notes::Says;
+use crate::offset_map::{KafkaOffset, Step};
+use crate::sift::{Fetched, Obstacle, Piece, sift};
+use crate::tail::{self, Session, Tail};
+
+/// What is left out, where otherwise the import would end.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Skips {
+    /// Events that are larger than the bus takes.
+    pub too_large: bool,
+    /// What Kafka has dropped before it was copied.
+    pub dropped: bool,
+}
+
+/// What all copies work with.
+pub(crate) struct Shared {
+    pub kafka: Kafka,
+    pub client: Client,
+    pub journal: Journal,
+    pub patience: Duration,
+    pub skips: Skips,
+    /// What the user has yet to hear.
+    pub remarks: Mutex<Vec<String>>,
+}
+
+impl Shared {
+    pub fn remark(&self, text: String) {
+        self.remarks.lock().push(text);
+    }
+}
+
+pub(crate) struct PartitionCopy {
+    shared: Arc<Shared>,
+    pub place: Place,
+    pub topic_id: Uuid,
+    pub stream: String,
+    pub lane: Lane,
+    state: Mutex<State>,
+    /// Held while something is stored: a partition's old leader and its new one may both have answered. True once a batch of this run was stored.
+    turn: tokio::sync::Mutex<bool>,
+}
+
+/// How a copy stands.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct State {
+    pub tail: Tail,
+    /// All before it is copied.
+    pub next: KafkaOffset,
+    pub leader: Option<BrokerId>,
+    /// Since when it cannot be read, and why.
+    pub trouble: Option<(Instant, String)>,
+}
+
+impl PartitionCopy {
+    /// Finds out how far it is.
+    pub async fn open(
+        shared: &Arc<Shared>,
+        (place, topic_id): (Place, Uuid),
+        (stream, latest): (&str, &Latest),
+    ) -> Result<Arc<Self>, ImportError> {
+        let lane =
+            Lane { stream: latest.cursor.stream, partition: place.partition, origin: latest.confirmed };
+        let (shared, stream) = (Arc::clone(shared), stream.to_owned());
+        let copy =
+            Self { shared, place, topic_id, stream, lane, state: Mutex::default(), turn: false.into() };
+        copy.look(latest).await?;
+        Ok(Arc::new(copy))
+    }
+
+    pub fn state(&self) -> State {
+        self.state.lock().clone()
+    }
+
+    pub fn follow(&self, leader: Option<BrokerId>) {
+        self.state.lock().leader = leader;
+    }
+
+    /// Where a reader goes on here that would go on at this offset in Kafka; where that is not copied yet, at the end. Behind events of others
+    /// it goes on at the first of those: it gets some again, and misses none.
+    pub fn position(&self, next: KafkaOffset) -> Offset {
+        let Tail { copied, mixed_from, .. } = self.state().tail;
+        let number =
+            self.shared.journal.map(self.lane.stream, self.lane.partition, |map| map.number_at(next));
+        Offset(number.min(copied).min(mixed_from.map_or(copied, |from| from.0)))
+    }
+
+    /// Deals with what came of reading from an offset. False: it cannot be read now.
+    pub async fn take(&self, from: KafkaOffset, read: Read) -> Result<bool, ImportError> {
+        let mut has_stored = self.turn.lock().await;
+        let outcome = match read {
+            _ if self.state().next != from => Ok(()),
+            Read::Given(fetched) => self.store(from, fetched, &mut has_stored).await,
+            Read::OutOfRange => self.find_range(from).await,
+            Read::Failed(error) => Err(error),
+        };
+        let mut state = self.state.lock();
+        state.trouble = match outcome {
+            Ok(()) => None,
+            Err(ImportError::Unreachable(why)) => {
+                Some((state.trouble.as_ref().map_or_else(Instant::now, |(since, _)| *since), why))
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(state.trouble.is_none())
+    }
+
+    fn target(&self) -> (&str, StreamId) {
+        (&self.stream, self.lane.stream)
+    }
+
+    /// Goes on behind what the stream has.
+    async fn look(&self, latest: &Latest) -> Result<(), ImportError> {
+        let Shared { client, journal, patience, .. } = &*self.shared;
+        let tail = tail::read(client, &self.stream, self.lane.partition, latest, *patience).await?;
+        let next = journal.map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
+        if next.is_none() && tail.copied > 0 {
+            let why = format!("stream {} has events that are no copies of {}", self.stream, self.place);
+            return Err(ImportError::Input(why));
+        }
+        let mut state = self.state.lock();
+        (state.tail, state.next) = (tail, next.unwrap_or_default());
+        Ok(())
+    }
+
+    async fn store(
+        &self,
+        from: KafkaOffset,
+        fetched: Fetched,
+        has_stored: &mut bool,
+    ) -> Result<(), ImportError> {
+        let sifted = sift(fetched, from, self.shared.skips.too_large);
+        for offset in &sifted.left_out {
+            self.shared
+                .remark(format!("left out, as it is too large: offset {} in {}", offset.0, self.place));
+        }
+        if sifted.pieces.is_empty() && sifted.next != from {
+            self.pass(sifted.next).await?;
+        }
+        let mut rest = &sifted.pieces[..];
+        while !rest.is_empty() {
+            // The first goes alone: if the run before had something under way, all or nothing of it is stored.
+            let now;
+            (now, rest) =
+                rest.split_at(rest.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
+            let next = rest.first().and_then(|piece| piece.steps.first()).map_or(sifted.next, |step| step.1);
+            if !self.send(now, next, *has_stored).await? {
+                return Ok(());
+            }
+            *has_stored = true;
+        }
+        sifted.obstacle.map_or(Ok(()), |obstacle| Err(self.explain(&obstacle, sifted.next)))
+    }
+
+    /// Goes on at a later offset. It is noted, or a later run would take what Kafka drops of this for lost events.
+    async fn pass(&self, next: KafkaOffset) -> Result<(), ImportError> {
+        let copied = self.state().tail.copied;
+        self.note(vec![Step(copied, next)], copied).await?;
+        self.state.lock().next = next;
+        Ok(())
+    }
+
+    /// False: it was noted already.
+    async fn note(&self, steps: Vec<Step>, last: u64) -> Result<bool, ImportError> {
+        let (journal, partition) = (&self.shared.journal, self.lane.partition);
+        journal.check_own(self.target())?;
+        if journal.map(self.lane.stream, partition, |map| map.agrees(&steps, last)) {
+            return Ok(false);
+        }
+        journal.note(self.target(), Says::Offsets { partition, steps }).await.map(|()| true)
+    }
+
+    /// Stores batches, behind which reading goes on at `next`. False: another run was first, and the copy goes on behind that.
+    async fn send(&self, pieces: &[Piece], next: KafkaOffset, has_stored: bool) -> Result<bool, ImportError> {
+        let Shared { client, journal, .. } = &*self.shared;
+        let Tail { copied, mut session, mut mixed_from } = self.state().tail;
+        let (mut steps, mut numbers, mut end) = (Vec::new(), Vec::new(), copied);
+        for piece in pieces {
+            piece.steps.iter().for_each(|step| Step(end + step.0, step.1).add_to(&mut steps));
+            numbers.push(end);
+            end += u64::from(piece.events);
+        }
+        Step(end, next).add_to(&mut steps);
+        let has_noted = self.note(steps, end).await?;
+        if session.producer(end).is_none() {
+            session = Session(copied);
+        }
+        let stored = loop {
+            let batches =
+                pieces.iter().zip(&numbers).map(|(of, number)| reissue(&of.batch, session.producer(*number)));
+            let batches: Vec<Bytes> =
+                batches.collect::<Result<_, _>>().map_err(|error| self.explain(&error.into(), next))?;
+            let refused = match client.publish_batches(self.target(), self.lane.partition, &batches).await {
+                Ok(stored) if has_stored || stored.iter().all(|batch| !batch.was_there) => break stored,
+                Ok(_) => None,
+                Err(SdkError::Refused(error))
+                    if matches!(error.reason, Reason::OutOfSequence | Reason::ProducerExpired) =>
+                {
+                    Some(error)
+                }
+                Err(error) => return Err(error.into()),
+            };
+            journal.refresh().await?;
+            journal.check_own(self.target())?;
+            let latest = client.latest(&self.stream).await?;
+            self.look(&latest).await?;
+            match refused {
+                // Nothing was stored for so long that the bus has forgotten the producer.
+                Some(error) if self.state().tail.copied == copied => match error.reason {
+                    Reason::ProducerExpired if session != Session(copied) => session = Session(copied),
+                    _ => return Err(SdkError::Refused(error).into()),
+                },
+                _ if has_noted && !has_stored => {
+                    journal.note(self.target(), Says::Undo { partition: self.lane.partition }).await?;
+                    return self.look(&latest).await.map(|()| false);
+                }
+                _ => return Ok(false),
+            }
+        };
+        for (batch, number) in stored.iter().zip(numbers) {
+            if batch.lane != self.lane {
+                let why = format!("the region was restored: delete stream {}, and copy it anew", self.stream);
+                return Err(ImportError::Refused(why));
+            }
+            if batch.first.0 != number && mixed_from.is_none() {
+                mixed_from = Some(Offset(number));
+                self.shared.remark(format!(
+                    "others publish to stream {} while {} still gets events: their order is not kept, and groups that move later get some again",
+                    self.stream, self.place
+                ));
+            }
+        }
+        let mut state = self.state.lock();
+        (state.tail, state.next) = (Tail { copied: end, session, mixed_from }, next);
+        Ok(true)
+    }
+
+    /// Kafka has no such offset.
+    async fn find_range(&self, from: KafkaOffset) -> Result<(), ImportError> {
+        let (State { leader, tail, .. }, place) = (self.state(), &self.place);
+        let asked = [(place.clone(), leader)];
+        let start = self.shared.kafka.edges(&asked, Edge::Start).await?[place];
+        if from < start {
+            if tail.copied > 0 {
+                let lost = format!(
+                    "Kafka has dropped offsets {} to {} of {place} before they were copied",
+                    from.0,
+                    start.0 - 1
+                );
+                if !self.shared.skips.dropped {
+                    return Err(ImportError::Refused(format!(
+                        "{lost}. Raise the topic's retention; then go on without them with --skip-dropped"
+                    )));
+                }
+                self.shared.remark(lost);
+            }
+            return self.pass(start).await;
+        }
+        let end = self.shared.kafka.edges(&asked, Edge::End).await?[place];
+        if end < from {
+            return Err(ImportError::Refused(format!(
+                "{place} ends at offset {}, and was copied up to {}: it was made again, or Kafka has lost events. Delete stream {}, and copy it anew",
+                end.0, from.0, self.stream
+            )));
+        }
+        Err(ImportError::Unreachable(format!("Kafka cannot give offset {} of {place} now", from.0)))
+    }
+
+    fn explain(&self, obstacle: &Obstacle, at: KafkaOffset) -> ImportError {
+        let at = format!("offset {} in {}", at.0, self.place);
+        match obstacle {
+            Obstacle::TooLarge { bytes, headers } => ImportError::Input(format!(
+                "the event at {at} has {bytes} bytes and {headers} headers, and the bus takes {EVENT_BYTES} and {}. All before it is copied; \
+                 go on without such events with --skip-too-large",
+                meridian_batch::Limits::DEFAULT.event_headers
+            )),
+            Obstacle::OldFormat => ImportError::Input(format!(
+                "the events at {at} have the format of Kafka before 0.11: copy this topic with MirrorMaker 2"
+            )),
+            Obstacle::Damaged(error) => {
+                ImportError::Refused(format!("what Kafka gives at {at} cannot be read: {error}"))
+            }
+        }
+    }
+}

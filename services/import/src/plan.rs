@@ -1,0 +1,340 @@
+//! What is to become of each topic. Looking changes nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use meridian_sdk::{Client, Reason, v1};
+use meridian_types::limits::PARTITIONS;
+use meridian_types::{Offset, Partition, StreamId};
+
+use crate::choice::Choice;
+use crate::error::{ImportError, unless};
+use crate::journal::{Journal, NOTES};
+use crate::kafka::{Configs, Edge, Kafka, Place, Topic};
+use crate::notes::Source;
+use crate::partition::{Shared, Skips};
+use crate::settings::Settings;
+
+/// The label that says in which region a stream is copied. Notes cannot: another region's come too late.
+const LABEL: &str = "kafka-import";
+/// The shortest retention that a stream can have.
+const SHORTEST_MS: u64 = 60_000;
+/// So long it is tried at first to reach the leaders of all partitions.
+const LED_WITHIN: Duration = Duration::from_secs(5);
+/// So many topics are looked at at once, each over a connection of its own.
+const AT_ONCE: usize = 4;
+
+/// What an import would do.
+pub struct Plan {
+    /// By name.
+    pub topics: Vec<TopicPlan>,
+    /// The groups that have positions in them.
+    pub groups: Vec<String>,
+    pub(crate) planner: Planner,
+}
+
+/// What it would do about a topic.
+#[derive(Clone, Debug)]
+pub struct TopicPlan {
+    /// Its name.
+    pub topic: String,
+    /// That of its stream.
+    pub stream: String,
+    /// How many it has.
+    pub partitions: u32,
+    /// How many offsets Kafka has of it: at most so many events.
+    pub offsets: u64,
+    /// What there is of its stream.
+    pub state: State,
+    /// What the stream is made with, or has.
+    pub settings: v1::StreamSettings,
+    pub(crate) source: Source,
+    /// Of the stream's row, if there is one.
+    version: u64,
+}
+
+/// What there is of a topic's stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// Nothing.
+    New,
+    /// The stream, and no event.
+    Empty,
+    /// What an earlier run has copied.
+    Begun,
+    /// Why nothing can be copied there.
+    InTheWay(String),
+}
+
+/// Looks at topics, and makes their streams.
+pub(crate) struct Planner {
+    pub shared: Arc<Shared>,
+    pub choice: Choice,
+    /// The bus's.
+    cluster: String,
+    region: String,
+}
+
+impl Plan {
+    /// Looks at Kafka and at the bus. `patience`: for how long either may be away once the import runs.
+    ///
+    /// # Errors
+    /// [`ImportError`]; what is in the way of a topic is none yet.
+    pub async fn make(
+        settings: Settings,
+        choice: Choice,
+        skips: Skips,
+        client: Client,
+        patience: Duration,
+    ) -> Result<Self, ImportError> {
+        let kafka = Kafka::new(settings);
+        let mut there = kafka.topics().await?;
+        if let Some(name) =
+            choice.topics.iter().chain(choice.renames.keys()).find(|name| !there.contains_key(*name))
+        {
+            return Err(ImportError::NoTopic { name: name.clone(), there: there.into_keys().collect() });
+        }
+        let topology = client.admin().topology().await?;
+        let journal = Journal::open(&client, patience).await?;
+        let shared =
+            Arc::new(Shared { kafka, client, journal, patience, skips, remarks: Default::default() });
+        let planner = Planner { shared, choice, cluster: topology.cluster_uuid, region: topology.region };
+        let begun = Instant::now();
+        loop {
+            match planner.look_at_all(&there).await {
+                Ok((topics, groups)) => return Ok(Self { topics, groups, planner }),
+                Err(ImportError::Unreachable(_)) if begun.elapsed() < LED_WITHIN => {
+                    tokio::time::sleep(LED_WITHIN / 10).await;
+                    there = planner.shared.kafka.topics().await?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Planner {
+    pub fn wants(&self, topic: &Topic) -> bool {
+        topic.source.topic != NOTES && self.choice.has_topic(&topic.source.topic, topic.is_internal)
+    }
+
+    async fn look_at_all(
+        &self,
+        there: &BTreeMap<String, Topic>,
+    ) -> Result<(Vec<TopicPlan>, Vec<String>), ImportError> {
+        let kafka = &self.shared.kafka;
+        let wanted: Vec<&Topic> = there.values().filter(|topic| self.wants(topic)).collect();
+        if wanted.is_empty() {
+            return Err(ImportError::Input(format!(
+                "none of the {} topics that Kafka shows this user is chosen; a pattern is a regular expression for whole names, as 'shop\\..*'",
+                there.len()
+            )));
+        }
+        let places: Vec<_> =
+            wanted.iter().flat_map(|topic| places(&topic.source.topic).zip(topic.leaders.clone())).collect();
+        let (starts, ends) =
+            (kafka.edges(&places, Edge::Start).await?, kafka.edges(&places, Edge::End).await?);
+        let mut offsets: BTreeMap<&str, u64> = BTreeMap::new();
+        for (place, _) in &places {
+            *offsets.entry(&place.topic).or_default() += starts[place].until(ends[place]);
+        }
+        let looks: Vec<_> = wanted.iter().map(|topic| self.look(topic, there)).collect();
+        let mut topics: Vec<TopicPlan> = stream::iter(looks).buffered(AT_ONCE).try_collect().await?;
+        topics
+            .iter_mut()
+            .for_each(|plan| plan.offsets = offsets.get(&*plan.topic).copied().unwrap_or_default());
+        let mut groups = match self.choice.no_groups {
+            true => Vec::new(),
+            false => kafka.groups(|name| self.choice.has_group(name)).await?,
+        };
+        groups.retain(|group| group.positions.keys().any(|place| ends.contains_key(place)));
+        Ok((topics, groups.into_iter().map(|group| group.name).collect()))
+    }
+
+    /// At one topic among all that there are.
+    pub async fn look(
+        &self,
+        topic: &Topic,
+        there: &BTreeMap<String, Topic>,
+    ) -> Result<TopicPlan, ImportError> {
+        let Shared { kafka, client, journal, .. } = &*self.shared;
+        let name = &topic.source.topic;
+        if topic.leaders.is_empty() {
+            return Err(ImportError::Unreachable(format!("topic {name} has no partitions yet")));
+        }
+        let mut plan = TopicPlan {
+            topic: name.clone(),
+            stream: name.clone(),
+            partitions: u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX),
+            offsets: 0,
+            state: State::New,
+            settings: v1::StreamSettings::default(),
+            source: topic.source.clone(),
+            version: 0,
+        };
+        match self.stream_of(&plan, there) {
+            Ok(stream) => plan.stream = stream,
+            Err(why) => return Ok(TopicPlan { state: State::InTheWay(why), ..plan }),
+        }
+        let Some(row) = unless(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)? else {
+            plan.settings = settings_of(plan.partitions, &kafka.configs(name).await?);
+            return Ok(plan);
+        };
+        (plan.settings, plan.version) = (row.settings.unwrap_or_default(), row.version);
+        let has_events =
+            client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
+        // Another run may have begun since the notes were read.
+        journal.refresh().await?;
+        let copied = journal.book().of(StreamId(row.id)).map(|noted| noted.source.clone());
+        plan.state = judge(&plan, copied.as_ref(), has_events, &self.region);
+        Ok(plan)
+    }
+
+    /// What its stream is called, or why it can have none.
+    fn stream_of(&self, plan: &TopicPlan, there: &BTreeMap<String, Topic>) -> Result<String, String> {
+        let stream = self.choice.stream(&plan.topic)?;
+        let is_rival = |other: &&String| {
+            **other != plan.topic
+                && there.get(*other).is_some_and(|other| self.wants(other))
+                && self.choice.stream(other).as_ref() == Ok(&stream)
+        };
+        let name = stream.to_string();
+        if let Some(other) = self.choice.renames.keys().chain([&name]).find(is_rival) {
+            return Err(format!(
+                "topic {other} would go into stream {name} too: give one another name with --rename"
+            ));
+        }
+        if name == NOTES {
+            return Err(format!("stream {NOTES} is for the notes of imports: choose another name"));
+        }
+        if plan.source.cluster == self.cluster && name == plan.topic {
+            return Err("it is a stream of this very cluster: name a broker of Kafka as --bootstrap-server"
+                .to_owned());
+        }
+        if plan.partitions > PARTITIONS {
+            return Err(format!(
+                "it has {} partitions, and a stream at most {PARTITIONS}: leave it out",
+                plan.partitions
+            ));
+        }
+        Ok(name)
+    }
+
+    /// Makes the stream, or sees that it has enough partitions and is this region's to copy. Its id.
+    pub async fn prepare(&self, plan: &TopicPlan) -> Result<StreamId, ImportError> {
+        let admin = self.shared.client.admin();
+        let mut settings = plan.settings.clone();
+        settings.partitions = settings.partitions.max(plan.partitions);
+        settings.labels.insert(LABEL.to_owned(), self.region.clone());
+        if settings.partitions > plan.partitions {
+            self.shared.remark(format!(
+                "stream {} has more partitions than its topic: publishers that switch will put keys into other partitions than before",
+                plan.stream
+            ));
+        }
+        let row = match plan.state {
+            State::New => admin.create_stream(&plan.stream, settings).await?.0,
+            _ if settings == plan.settings => admin.get_stream(&plan.stream).await?,
+            _ => admin.update_stream(&plan.stream, settings, plan.version).await?,
+        };
+        Ok(StreamId(row.id))
+    }
+}
+
+/// The partitions of a topic, without end.
+pub(crate) fn places(topic: &str) -> impl Iterator<Item = Place> {
+    (0..).map(move |partition| Place { topic: topic.to_owned(), partition: Partition(partition) })
+}
+
+/// What there is of a stream that exists. `copied`: the topic that this region's notes say it is a copy of.
+fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &str) -> State {
+    let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
+    let other_name = format!("delete it, or choose another with --rename {topic}=NAME");
+    if let Some(other) = settings.labels.get(LABEL).filter(|other| *other != region) {
+        return State::InTheWay(format!(
+            "stream {stream} is copied in region {other}: go on there, with --region {other}"
+        ));
+    }
+    State::InTheWay(match copied.map(|copied| copied.differs(source)) {
+        Some(None) => return State::Begun,
+        Some(Some(why)) if has_events => format!("stream {stream} cannot go on, as {why}; {other_name}"),
+        None if has_events => format!("stream {stream} has other events; {other_name}"),
+        _ if settings.partitions < *partitions => format!(
+            "stream {stream} has {} partitions, and the topic {partitions}: run `meridian stream update {stream} --partitions {partitions}`",
+            settings.partitions
+        ),
+        _ => return State::Empty,
+    })
+}
+
+/// A stream that keeps what a topic keeps. One that is only compacted keeps all.
+fn settings_of(partitions: u32, configs: &Configs) -> v1::StreamSettings {
+    const POLICY: &str = "cleanup.policy";
+    let policy = configs.get(POLICY).map_or("delete", String::as_str);
+    let bound = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.contains("delete"));
+    // As the Kafka listener keeps it: Connect and Kafka Streams look whether their topics are compacted.
+    let compacted = policy.contains("compact").then(|| (format!("kafka.{POLICY}"), policy.to_owned()));
+    v1::StreamSettings {
+        partitions,
+        retention_ms: bound("retention.ms")
+            .filter(|ms| *ms < i64::MAX.cast_unsigned())
+            .map(|ms| ms.max(SHORTEST_MS)),
+        retention_bytes: bound("retention.bytes").map(|bytes| bytes.max(1)),
+        labels: compacted.into_iter().collect(),
+        ..v1::StreamSettings::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_stream_keeps_what_its_topic_keeps() {
+        let kept = |policy: &str, ms: &str, bytes: &str| {
+            let configs = [("cleanup.policy", policy), ("retention.ms", ms), ("retention.bytes", bytes)];
+            let settings = settings_of(1, &configs.map(|(name, value)| (name.into(), value.into())).into());
+            (settings.retention_ms, settings.retention_bytes, settings.labels.len())
+        };
+        assert_eq!(kept("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
+        assert_eq!(kept("delete", "9223372036854775807", "-1"), (None, None, 0));
+        assert_eq!(kept("compact,delete", "5", "1000"), (Some(SHORTEST_MS), Some(1000), 1));
+        assert_eq!(kept("compact", "604800000", "1000"), (None, None, 1));
+    }
+
+    #[test]
+    fn nothing_is_copied_to_what_is_something_else() {
+        let source = |id| Source { cluster: "c".into(), topic: "t".into(), id: Uuid::from_u128(id) };
+        let judged = |partitions, copied: Option<u128>, has_events, region| {
+            let labels = [(LABEL.to_owned(), "us".to_owned())].into();
+            let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
+            let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), State::New);
+            let plan = TopicPlan {
+                topic,
+                stream,
+                partitions: 4,
+                offsets: 0,
+                state,
+                settings,
+                source: source(1),
+                version: 1,
+            };
+            judge(&plan, copied.map(source).as_ref(), has_events, region)
+        };
+        assert_eq!(judged(4, None, false, "us"), State::Empty);
+        assert_eq!(judged(4, Some(2), false, "us"), State::Empty);
+        assert_eq!(judged(2, Some(1), true, "us"), State::Begun, "the topic has grown");
+        for (state, wanted) in [
+            (judged(4, None, true, "us"), "other events"),
+            (judged(2, None, false, "us"), "--partitions 4"),
+            (judged(4, Some(2), true, "us"), "made again"),
+            (judged(4, None, false, "eu"), "--region us"),
+        ] {
+            assert!(matches!(&state, State::InTheWay(why) if why.contains(wanted)), "{state:?}");
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Java's properties files, and the options of a JAAS entry in one. Pure.
+
+use std::collections::BTreeMap;
+use std::str::Chars;
+
+/// Values by their keys.
+pub(crate) type Properties = BTreeMap<String, String>;
+
+/// Reads a file as `java.util.Properties` does, and trims values as Kafka does. The last of a key counts.
+pub(crate) fn parse(text: &str) -> Properties {
+    let mut properties = Properties::new();
+    let mut lines = text.lines().map(str::trim_start);
+    while let Some(first) = lines.next() {
+        if first.is_empty() || first.starts_with(['#', '!']) {
+            continue;
+        }
+        let mut line = first.to_owned();
+        while goes_on(&line) {
+            line.truncate(line.trim_end().len() - 1);
+            let Some(next) = lines.next() else { break };
+            line += next;
+        }
+        let mut rest = line.chars();
+        let (key, end) = until(&mut rest, |next| next.is_whitespace() || matches!(next, '=' | ':'));
+        let mut value = rest.as_str().trim_start();
+        if end.is_some_and(char::is_whitespace) {
+            value = value.strip_prefix(['=', ':']).unwrap_or(value);
+        }
+        properties.insert(key, until(&mut value.chars(), |_| false).0.trim().to_owned());
+    }
+    properties
+}
+
+/// Whether the next line belongs to it. Blanks behind the backslash are forgiven: nobody sees them.
+fn goes_on(line: &str) -> bool {
+    line.trim_end().chars().rev().take_while(|last| *last == '\\').count() % 2 == 1
+}
+
+/// What escapes stand for, up to a character that ends it and is not escaped; and that one.
+fn until(rest: &mut Chars<'_>, ends: impl Fn(char) -> bool) -> (String, Option<char>) {
+    // Java counts in UTF-16: two escapes may make one character.
+    let mut units = Vec::new();
+    let end = loop {
+        let next = match rest.next() {
+            Some('\\') => match rest.next() {
+                Some('u') => {
+                    let digits: String = rest.by_ref().take(4).collect();
+                    units.push(u16::from_str_radix(&digits, 16).unwrap_or(0xfffd));
+                    continue;
+                }
+                Some('t') => '\t',
+                Some('n') => '\n',
+                Some('r') => '\r',
+                Some('f') => '\x0c',
+                Some(other) => other,
+                None => break None,
+            },
+            Some(next) if !ends(next) => next,
+            end => break end,
+        };
+        units.extend_from_slice(next.encode_utf16(&mut [0; 2]));
+    };
+    (String::from_utf16_lossy(&units), end)
+}
+
+/// The options of `…LoginModule required username="ada" password="secret";`.
+pub(crate) fn jaas_options(entry: &str) -> Properties {
+    let (mut options, mut rest) = (Properties::new(), entry);
+    while let Some((before, after)) = rest.split_once('=') {
+        let key = before.split_whitespace().last().unwrap_or_default();
+        let mut after = after.trim_start().chars();
+        let (value, _) = match after.clone().next() {
+            Some(quote @ ('"' | '\'')) => {
+                after.next();
+                until(&mut after, |next| next == quote)
+            }
+            _ => until(&mut after, |next| next.is_whitespace() || next == ';'),
+        };
+        options.insert(key.to_owned(), value);
+        rest = after.as_str();
+    }
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pairs(properties: &Properties) -> Vec<(&str, &str)> {
+        properties.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect()
+    }
+
+    #[test]
+    fn every_way_to_write_a_value_is_read() {
+        let text = "# no\r\n! nor \\\r\n\r\n  a = 1  \r\nb:x=y\nc 3\nd\ne=old\ne==\nf\\ g=C:\\\\ca\\u00e9\\ud83d\\ude00\\\\\nh=\\";
+        let wanted =
+            [("a", "1"), ("b", "x=y"), ("c", "3"), ("d", ""), ("e", "="), ("f g", "C:\\caé😀\\"), ("h", "")];
+        assert_eq!(pairs(&parse(text)), wanted);
+    }
+
+    #[test]
+    fn an_entry_goes_over_lines() {
+        let text = "sasl.jaas.config=a.b.ScramLoginModule required \\\r\n   username=\"ada\" \\ \r\n  password='x y=\";#';\r\n";
+        let options = jaas_options(&parse(text)["sasl.jaas.config"]);
+        assert_eq!(pairs(&options), [("password", "x y=\";#"), ("username", "ada")]);
+    }
+
+    #[test]
+    fn options_need_no_quotes_and_may_have_some() {
+        let options = jaas_options(r#"Module required password = "a\"b\\" username=ada;"#);
+        assert_eq!(pairs(&options), [("password", "a\"b\\"), ("username", "ada")]);
+    }
+}

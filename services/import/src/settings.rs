@@ -1,0 +1,246 @@
+//! How Kafka is reached, from what its own tools are given. Must never let a password into a message.
+
+use std::fmt;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use meridian_tls::{ClientTls, TlsFiles};
+
+use crate::ImportError;
+use crate::properties::{self, Properties};
+
+/// Where brokers listen unless it is said.
+const PORT: u16 = 9092;
+
+/// How Kafka is reached.
+pub struct Settings {
+    pub(crate) servers: Vec<Address>,
+    pub(crate) tls: Option<ClientTls>,
+    pub(crate) login: Option<Login>,
+    pub(crate) client_id: String,
+}
+
+/// Where a broker listens.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Address {
+    pub host: String,
+    pub port: u16,
+}
+
+/// Who signs in, and how.
+pub(crate) struct Login {
+    pub mechanism: Mechanism,
+    pub user: String,
+    pub password: String,
+}
+
+/// Those of SASL that are spoken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mechanism {
+    Plain,
+    ScramSha256,
+    ScramSha512,
+}
+
+impl Mechanism {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "PLAIN",
+            Self::ScramSha256 => "SCRAM-SHA-256",
+            Self::ScramSha512 => "SCRAM-SHA-512",
+        }
+    }
+}
+
+impl Settings {
+    /// From `--bootstrap-server`, which goes before the file's `bootstrap.servers`, and `--command-config`. Keys are those of Kafka's Java client
+    /// or of librdkafka; those that mean nothing here are passed by.
+    ///
+    /// # Errors
+    /// [`ImportError::Input`].
+    pub fn read(servers: Option<&str>, file: Option<&Path>) -> Result<Self, ImportError> {
+        let Some(file) = file else {
+            return Self::of(servers, &Properties::new()).map_err(ImportError::Input);
+        };
+        let at = |why: String| ImportError::Input(format!("{}: {why}", file.display()));
+        let bytes = std::fs::read(file).map_err(|error| at(format!("cannot read it: {error}")))?;
+        // What is not Unicode is Latin-1, as for Java.
+        let text =
+            meridian_files::text(&bytes).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
+        Self::of(servers, &properties::parse(&text)).map_err(at)
+    }
+
+    fn of(servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
+        let servers = servers.or(first(properties, &["bootstrap.servers", "metadata.broker.list"]));
+        let servers = servers.unwrap_or_default().split(',').map(str::trim).filter(|one| !one.is_empty());
+        let servers: Vec<Address> = servers.map(Address::parse).collect::<Result<_, _>>()?;
+        if servers.is_empty() {
+            return Err("no broker is named: add --bootstrap-server HOST:PORT".to_owned());
+        }
+        let protocol = first(properties, &["security.protocol"]).map(str::to_uppercase);
+        let (signs_in, encrypts) = match protocol.as_deref() {
+            None if first(properties, &["sasl.jaas.config", "sasl.password"]).is_some() => {
+                return Err(
+                    "it has a password, and no security.protocol: add SASL_SSL or SASL_PLAINTEXT".to_owned()
+                );
+            }
+            None | Some("PLAINTEXT") => (false, false),
+            Some("SSL") => (false, true),
+            Some("SASL_PLAINTEXT") => (true, false),
+            Some("SASL_SSL") => (true, true),
+            Some(_) => {
+                return Err(
+                    "security.protocol is none of PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL".to_owned()
+                );
+            }
+        };
+        Ok(Self {
+            servers,
+            login: signs_in.then(|| login(properties)).transpose()?,
+            tls: encrypts.then(|| tls(properties)).transpose()?,
+            client_id: first(properties, &["client.id"]).unwrap_or("meridian-import").to_owned(),
+        })
+    }
+}
+
+/// The value of the first of these keys that has one.
+fn first<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
+    keys.iter().filter_map(|key| properties.get(*key)).map(String::as_str).find(|value| !value.is_empty())
+}
+
+fn login(properties: &Properties) -> Result<Login, String> {
+    let named = first(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
+    let spoken = [Mechanism::Plain, Mechanism::ScramSha256, Mechanism::ScramSha512];
+    let mechanism = spoken.into_iter().find(|one| one.name().eq_ignore_ascii_case(named)).ok_or(
+        "set sasl.mechanism to PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; where Kafka takes none of these, copy with MirrorMaker 2",
+    )?;
+    let jaas = properties::jaas_options(first(properties, &["sasl.jaas.config"]).unwrap_or_default());
+    let said = |key: &str| first(&jaas, &[key]).or(first(properties, &[&format!("sasl.{key}")]));
+    let (Some(user), Some(password)) = (said("username"), said("password")) else {
+        return Err(
+            "it names no user with a password: write username=\"…\" password=\"…\" in sasl.jaas.config, \
+                    with a \\ at the end of each line but its last; or set sasl.username and sasl.password"
+                .to_owned(),
+        );
+    };
+    Ok(Login { mechanism, user: user.to_owned(), password: password.to_owned() })
+}
+
+fn tls(properties: &Properties) -> Result<ClientTls, String> {
+    for (inline, file) in [
+        ("ssl.truststore.certificates", "ssl.truststore.location"),
+        ("ssl.ca.pem", "ssl.ca.location"),
+        ("ssl.keystore.key", "ssl.keystore.location"),
+        ("ssl.key.pem", "ssl.key.location"),
+    ] {
+        if first(properties, &[inline]).is_some() {
+            return Err(format!(
+                "{inline} is not read: save what it says as a file, and name that as {file}"
+            ));
+        }
+    }
+    let file = |keys: &[&str]| first(properties, keys).map(PathBuf::from);
+    let files = TlsFiles {
+        ca: file(&["ssl.ca.location", "ssl.truststore.location"]),
+        certificate: file(&["ssl.certificate.location", "ssl.keystore.location"]),
+        key: file(&["ssl.key.location", "ssl.keystore.location"]),
+        crl: file(&["ssl.crl.location"]),
+    };
+    if let Some(store) = files.ca.as_deref().filter(|file| is_java_store(file)) {
+        return Err(format!(
+            "{0} is not in PEM form. Run `keytool -list -rfc -keystore {0} > ca.pem`, and add ssl.ca.location=ca.pem",
+            store.display()
+        ));
+    }
+    if let Some(store) = files.key.as_deref().filter(|file| is_java_store(file)) {
+        return Err(format!(
+            "{0} is not in PEM form. Run `keytool -importkeystore -srckeystore {0} -destkeystore me.p12` and \
+             `openssl pkcs12 -in me.p12 -nodes -out me.pem`, and set ssl.keystore.location=me.pem",
+            store.display()
+        ));
+    }
+    ClientTls::read(files).map_err(|error| error.to_string())
+}
+
+/// Whether it begins as JKS or PKCS #12 do.
+fn is_java_store(file: &Path) -> bool {
+    let mut begins = [0; 2];
+    let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut begins));
+    read.is_ok() && matches!(begins, [0xfe, 0xed] | [0x30, 0x80..=0xff])
+}
+
+impl Address {
+    /// Also with the name of a listener before it, as Kafka takes it.
+    fn parse(text: &str) -> Result<Self, String> {
+        if text.contains('@') {
+            return Err(
+                "an address has no user or password: they belong in the file of --command-config".to_owned()
+            );
+        }
+        let bare = text.split_once("://").map_or(text, |(_, bare)| bare).trim_end_matches('/');
+        let (host, port) = match bare.rsplit_once(':').filter(|_| !bare.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().ok()),
+            None => (bare, Some(PORT)),
+        };
+        match (host.trim_matches(['[', ']']), port) {
+            (host, Some(port)) if !host.is_empty() => Ok(Self { host: host.to_owned(), port }),
+            _ => Err(format!("{text:?} is no address of a broker: write HOST:PORT")),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(text: &str) -> Result<Settings, String> {
+        Settings::of(None, &properties::parse(&format!("bootstrap.servers=k:1\n{text}")))
+    }
+
+    #[test]
+    fn brokers_are_named_as_for_kafka() {
+        let named = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
+        let settings = Settings::of(named, &properties::parse("bootstrap.servers=c:1")).unwrap();
+        let servers: Vec<String> = settings.servers.iter().map(Address::to_string).collect();
+        assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
+        for bad in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
+            let why = Settings::of(Some(bad), &Properties::new()).err().unwrap();
+            assert!(!why.contains("secret"), "{why}");
+        }
+    }
+
+    #[test]
+    fn both_families_of_clients_are_understood() {
+        for text in [
+            "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\nsasl.jaas.config=M required username=\"u\" password=\"p\";",
+            "security.protocol=sasl_plaintext\nsasl.mechanisms=scram-sha-512\nsasl.username=u\nsasl.password=p",
+        ] {
+            let Login { mechanism, user, password } = of(text).unwrap().login.unwrap();
+            assert_eq!((mechanism, &*user, &*password), (Mechanism::ScramSha512, "u", "p"));
+        }
+    }
+
+    #[test]
+    fn what_is_missing_is_named_and_no_password() {
+        for (text, wanted) in [
+            ("sasl.password=secret", "security.protocol"),
+            ("security.protocol=SASL sasl.password=secret", "SASL_SSL"),
+            ("security.protocol=SASL_SSL\nsasl.mechanism=GSSAPI", "MirrorMaker"),
+            (
+                "security.protocol=SASL_SSL\nsasl.mechanism=PLAIN\nsasl.jaas.config=M required\npassword=\"secret\";",
+                "\\",
+            ),
+            ("security.protocol=SSL\nssl.keystore.key=secret", "ssl.keystore.location"),
+        ] {
+            let why = of(text).err().unwrap();
+            assert!(why.contains(wanted) && !why.to_lowercase().contains("secret"), "{why}");
+        }
+    }
+}

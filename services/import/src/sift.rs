@@ -1,0 +1,172 @@
+//! From what a broker gives of a partition to batches that the bus takes. Pure.
+//!
+//! Markers and aborted transactions are left out. A batch keeps its records byte for byte unless it has holes, has the broker's times, is too
+//! large, or is one of several tiny ones in a row: each would wait for a disk by itself.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use meridian_batch::{
+    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout, reissue,
+};
+use meridian_types::ProducerId;
+
+use crate::offset_map::{KafkaOffset, Step};
+
+/// Batches below this are joined, in bytes.
+const TINY: usize = 4 * 1024;
+/// Batches that are made here end at so many bytes, or events: the steps of those that are sent at once must fit one note.
+const MADE_BYTES: usize = 256 * 1024;
+const MADE_EVENTS: u32 = 4000;
+/// What is read of a batch of Kafka's. Events over the bus's limits are found when they are encoded again.
+const READ: Limits = Limits {
+    uncompressed_bytes: 256 * 1024 * 1024,
+    event_bytes: usize::MAX,
+    event_headers: 1 << 20,
+    ..Limits::DEFAULT
+};
+
+/// What a broker gave of a partition.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Fetched {
+    /// Batches; the first may begin before what was asked for, and the last be cut short.
+    pub records: Bytes,
+    /// The transactions among them that were aborted: whose, and from where.
+    pub aborted: Vec<(ProducerId, KafkaOffset)>,
+}
+
+/// A batch for the bus.
+#[derive(Debug)]
+pub(crate) struct Piece {
+    pub batch: Bytes,
+    pub events: u32,
+    /// Where they were, numbered from 0.
+    pub steps: Vec<Step>,
+}
+
+/// What is to be stored.
+#[derive(Debug, Default)]
+pub(crate) struct Sifted {
+    pub pieces: Vec<Piece>,
+    /// From where to read on.
+    pub next: KafkaOffset,
+    /// Events over the bus's limits that were left out.
+    pub left_out: Vec<KafkaOffset>,
+    /// Why what is at `next` cannot be copied.
+    pub obstacle: Option<Obstacle>,
+}
+
+/// What cannot be copied.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    TooLarge { bytes: usize, headers: usize },
+    OldFormat,
+    Damaged(BatchError),
+}
+
+impl From<BatchError> for Obstacle {
+    fn from(error: BatchError) -> Self {
+        Self::Damaged(error)
+    }
+}
+
+/// The committed events from an offset on, up to the first obstacle.
+pub(crate) fn sift(fetched: Fetched, from: KafkaOffset, skips_large: bool) -> Sifted {
+    let mut sieve = Sieve { sifted: Sifted { next: from, ..Sifted::default() }, open: None, skips_large };
+    let obstacle = sieve.take_all(fetched).err();
+    match sieve.close() {
+        Ok(()) => Sifted { obstacle, ..sieve.sifted },
+        Err(error) => Sifted { next: from, obstacle: Some(error.into()), ..Sifted::default() },
+    }
+}
+
+struct Sieve {
+    sifted: Sifted,
+    /// The batch that is being made.
+    open: Option<(BatchBuilder, Vec<Step>)>,
+    skips_large: bool,
+}
+
+impl Sieve {
+    fn take_all(&mut self, Fetched { mut records, mut aborted }: Fetched) -> Result<(), Obstacle> {
+        aborted.sort_by_key(|(_, first)| std::cmp::Reverse(*first));
+        let mut aborting = HashSet::new();
+        while let Some(length) = whole(&records) {
+            let batch = records.split_to(length);
+            if batch.get(layout::MAGIC).is_some_and(|magic| *magic < layout::MAGIC_V2) {
+                return Err(Obstacle::OldFormat);
+            }
+            let view = BatchView::new(&batch)?;
+            let first = KafkaOffset(view.base_offset().0);
+            let end = first.plus(u64::from(view.last_offset_delta().max(0).cast_unsigned()) + 1);
+            while let Some((producer, _)) = aborted.pop_if(|(_, first)| *first < end) {
+                aborting.insert(producer);
+            }
+            let is_aborted = view.is_transactional() && aborting.contains(&view.producer_id());
+            if view.is_control() {
+                aborting.remove(&view.producer_id());
+            } else if !is_aborted && end > self.sifted.next && view.records_count() > 0 {
+                let has_company = self.open.is_some() || whole(&records).is_some_and(|next| next < TINY);
+                let may_stay = first >= self.sifted.next && !(length < TINY && has_company);
+                if !(may_stay && self.keep(&batch, first)?) {
+                    let codec = view.codec().unwrap_or_default();
+                    decode_foreign(&batch, &READ)?.iter().try_for_each(|record| self.push(record, codec))?;
+                }
+            }
+            self.sifted.next = self.sifted.next.max(end);
+        }
+        Ok(())
+    }
+
+    /// False: the bus does not take it as it is.
+    fn keep(&mut self, batch: &[u8], first: KafkaOffset) -> Result<bool, BatchError> {
+        let Ok((batch, info)) = reissue(batch, None).and_then(|batch| accept(batch, &Limits::DEFAULT)) else {
+            return Ok(false);
+        };
+        self.close()?;
+        self.sifted.pieces.push(Piece { batch, events: info.events, steps: vec![Step(0, first)] });
+        Ok(true)
+    }
+
+    fn push(&mut self, Record { offset, event }: &Record, codec: Codec) -> Result<(), Obstacle> {
+        let offset = KafkaOffset(offset.0);
+        if offset < self.sifted.next {
+            return Ok(());
+        }
+        let (bytes, headers) = (event.bytes(), event.headers.len());
+        if bytes > Limits::DEFAULT.event_bytes || headers > Limits::DEFAULT.event_headers {
+            if !self.skips_large {
+                self.sifted.next = offset;
+                return Err(Obstacle::TooLarge { bytes, headers });
+            }
+            self.sifted.left_out.push(offset);
+        } else {
+            let (builder, steps) = self.open.get_or_insert_with(|| (BatchBuilder::new(codec), Vec::new()));
+            Step(builder.events().into(), offset).add_to(steps);
+            builder.push(event)?;
+            if builder.bytes() >= MADE_BYTES || builder.events() >= MADE_EVENTS {
+                self.close()?;
+            }
+        }
+        self.sifted.next = offset.plus(1);
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), BatchError> {
+        if let Some((builder, steps)) = self.open.take() {
+            let events = builder.events();
+            self.sifted.pieces.push(Piece { batch: builder.build()?, events, steps });
+        }
+        Ok(())
+    }
+}
+
+/// How long the first batch is, if all of it is there.
+fn whole(records: &[u8]) -> Option<usize> {
+    let declared = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH..)?.first_chunk()?);
+    Some(layout::LEADER_EPOCH + declared as usize).filter(|length| *length <= records.len())
+}
+
+#[cfg(test)]
+#[path = "sift_tests.rs"]
+mod tests;

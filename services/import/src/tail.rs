@@ -1,0 +1,167 @@
+//! How far a partition is copied, read off its last batches: their producer and sequence say the number of their first event.
+
+use std::time::Duration;
+
+use meridian_batch::{BatchView, Producer, Sequence};
+use meridian_sdk::{Client, ConsumerOptions, Latest, StartFrom, StoredItem};
+use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
+
+use crate::ImportError;
+
+/// Producer ids of imports begin here and end at twice this. Those that nodes give have the node's number above that.
+const IDS: u64 = 1 << 47;
+
+/// The events that go under one producer: from this number on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Session(pub u64);
+
+impl Session {
+    /// Of a batch that begins with this number; none: sequences do not reach so far.
+    pub fn producer(self, number: u64) -> Option<Producer> {
+        let sequence = Sequence::new(i32::try_from(number.checked_sub(self.0)?).ok()?)?;
+        Some(Producer { id: ProducerId((IDS + self.0).cast_signed()), epoch: ProducerEpoch(0), sequence })
+    }
+
+    /// The other way round; none: no import has sent it.
+    fn of(batch: &[u8]) -> Option<(Self, u64)> {
+        let view = BatchView::new(batch).ok()?;
+        let first =
+            u64::try_from(view.producer_id().0).ok()?.checked_sub(IDS).filter(|first| *first < IDS)?;
+        Some((Self(first), first + u64::try_from(view.base_sequence()).ok()?))
+    }
+}
+
+/// How far a partition is copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Tail {
+    /// So many events: the number of the next one.
+    pub copied: u64,
+    pub session: Session,
+    /// Where others have published between them: from here on an event's number is not its offset.
+    pub mixed_from: Option<Offset>,
+}
+
+/// What was found on the way back from the end of a lane.
+#[derive(Debug, Default)]
+struct Search {
+    /// The last batch of an import: its session, and the number behind it.
+    last: Option<(Session, u64)>,
+    /// Behind the last one whose number is its offset.
+    unmixed: Option<Offset>,
+    /// The first offset that was seen.
+    first: Option<Offset>,
+}
+
+impl Search {
+    /// In any order.
+    fn see(&mut self, offset: Offset, events: u32, batch: &[u8]) {
+        self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
+        let Some((session, number)) = Session::of(batch) else { return };
+        let next = number + u64::from(events);
+        if self.last.is_none_or(|(_, last)| last < next) {
+            self.last = Some((session, next));
+        }
+        if number == offset.0 {
+            self.unmixed = self.unmixed.max(Some(Offset(next)));
+        }
+    }
+
+    /// None: there are events of others, and what was copied before them is gone.
+    fn tail(&self, end: Offset) -> Option<Tail> {
+        match (self.last, self.first) {
+            (Some((session, copied)), first) => {
+                let mixed_from = self.unmixed.or(first).filter(|_| self.unmixed != Some(Offset(copied)));
+                Some(Tail { copied, session, mixed_from })
+            }
+            // Retention has taken all, or there never was anything.
+            (None, None) => Some(Tail { copied: end.0, session: Session(end.0), mixed_from: None }),
+            (None, Some(Offset::ZERO)) => Some(Tail::default()),
+            (None, Some(_)) => None,
+        }
+    }
+}
+
+/// Reads back from the end of this region's lane, ever further, until it is known.
+pub(crate) async fn read(
+    client: &Client,
+    stream: &str,
+    partition: Partition,
+    Latest { cursor, confirmed: origin }: &Latest,
+    patience: Duration,
+) -> Result<Tail, ImportError> {
+    let end = cursor.next(*origin, partition);
+    let (mut search, mut until, mut reach) = (Search::default(), end, 1_u64);
+    while search.unmixed.is_none() && until > Offset::ZERO {
+        let from = Offset(until.0.saturating_sub(reach));
+        let mut start = cursor.clone();
+        start.set(*origin, partition, from);
+        let options =
+            ConsumerOptions { from: StartFrom::Cursor(start), timeout: patience, ..Default::default() };
+        let mut consumer = client.consumer(stream, options)?.only_partitions([partition]);
+        let mut next = from;
+        while next < until {
+            let silent = |_| ImportError::Unreachable(format!("stream {stream} gives nothing in time"));
+            match tokio::time::timeout(patience, consumer.next_batch()).await.map_err(silent)?? {
+                StoredItem::Batch(batch) if batch.lane.origin == *origin => {
+                    search.see(batch.base, batch.events, &batch.bytes);
+                    next = batch.base.plus(batch.events.into());
+                }
+                StoredItem::Gap(gap) if gap.lane.origin == *origin => next = next.max(gap.next),
+                StoredItem::Mark(mark) => next = next.max(mark.cursor.next(*origin, partition)),
+                _ => {}
+            }
+        }
+        // What is before a dropped event is dropped too.
+        let Some(first) = search.first.filter(|first| *first <= from) else { break };
+        (until, reach) = (first, reach.saturating_mul(16));
+    }
+    search.tail(end).ok_or_else(|| {
+        ImportError::Input(format!(
+            "partition {partition} of stream {stream} has only events that others have published, and what was copied is gone: \
+             if the move is over, leave its topic out"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::{BatchBuilder, Codec, Event, reissue};
+
+    use super::*;
+
+    /// Batches of ten events from an offset on, each with its number if it is an import's.
+    fn tail(first: u64, batches: &[Option<u64>]) -> Option<(u64, Option<u64>)> {
+        let mut builder = BatchBuilder::new(Codec::None);
+        builder.push(&Event::default()).unwrap();
+        let batch = builder.build().unwrap();
+        let mut search = Search::default();
+        for (at, number) in batches.iter().enumerate().rev() {
+            let producer = number.map(|number| Session(number / 2).producer(number).unwrap());
+            search.see(Offset(first + 10 * at as u64), 10, &reissue(&batch, producer).unwrap());
+        }
+        let tail = search.tail(Offset(first + 10 * batches.len() as u64))?;
+        Some((tail.copied, tail.mixed_from.map(|from| from.0)))
+    }
+
+    #[test]
+    fn the_last_batch_says_how_much_is_copied() {
+        assert_eq!(tail(0, &[]), Some((0, None)));
+        assert_eq!(tail(0, &[Some(0), Some(10)]), Some((20, None)));
+        assert_eq!(tail(50, &[]), Some((50, None)));
+    }
+
+    #[test]
+    fn what_others_have_published_does_not_count() {
+        assert_eq!(tail(0, &[None]), Some((0, None)));
+        assert_eq!(tail(0, &[Some(0), None]), Some((10, None)));
+        assert_eq!(tail(0, &[Some(0), None, Some(10), None]), Some((20, Some(10))));
+        assert_eq!(tail(0, &[None, Some(0)]), Some((10, Some(0))));
+        assert_eq!(tail(50, &[None]), None);
+    }
+
+    #[test]
+    fn a_session_ends_before_sequences_begin_anew() {
+        assert!(Session(7).producer(6 + (1 << 31)).is_some());
+        assert_eq!(Session(7).producer(7 + (1 << 31)), None);
+    }
+}

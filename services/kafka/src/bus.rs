@@ -137,6 +137,10 @@ pub struct World {
     pub brokers: Vec<Broker>,
     /// This region.
     pub region: RegionName,
+    /// All regions, this one among them.
+    pub regions: Vec<RegionName>,
+    /// A topic that is not there is made when a client names it, and wants that.
+    pub creates_topics: bool,
 }
 
 /// See [`Caller::names`].

@@ -64,6 +64,7 @@ struct Everything {
     called: Vec<&'static str>,
     /// Where groups are looked after that are not here.
     groups_elsewhere: Option<NodeId>,
+    creates_topics: bool,
 }
 
 #[derive(Default)]
@@ -150,6 +151,11 @@ impl FakeBus {
         self.0.world.lock().called.clone()
     }
 
+    /// Has topics made that clients name.
+    pub fn create_topics(&self) {
+        self.0.world.lock().creates_topics = true;
+    }
+
     /// Has another node look after all groups.
     pub fn move_groups(&self, to: NodeId) {
         self.0.world.lock().groups_elsewhere = Some(to);
@@ -201,6 +207,8 @@ impl Caller for FakeCaller {
             me: ME,
             brokers: vec![Broker { node: ME, host: "localhost".to_owned(), port: 9092 }],
             region: RegionName::new("us").unwrap(),
+            regions: ["eu", "us"].map(|name| RegionName::new(name).unwrap()).into(),
+            creates_topics: self.0.world.lock().creates_topics,
         }
     }
 

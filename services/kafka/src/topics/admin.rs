@@ -38,6 +38,8 @@ use crate::{Caller, Extent, World};
 
 /// Asks DeleteRecords for all that is there.
 const ALL: i64 = -1;
+/// How long a request that names no timeout waits for nodes to hear of a change.
+const PATIENCE_MS: u64 = 2000;
 
 /// How long a request waits for nodes to hear of a change.
 fn patience(timeout_ms: i32) -> u64 {
@@ -63,6 +65,15 @@ async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> Crea
         .with_name(topic.name.clone())
     });
     CreateTopicsResponse::default().with_topics(told.collect())
+}
+
+/// Makes a topic as nobody has configured it. It may be there already.
+pub(super) async fn create_plain<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
+    let asked = CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
+    match create(caller, &asked, Some(PATIENCE_MS)).await {
+        Err(refused) if refused.error != ResponseError::TopicAlreadyExists => Err(refused.error),
+        _ => Ok(()),
+    }
 }
 
 /// Without a timeout it only says whether it could.

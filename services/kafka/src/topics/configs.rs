@@ -103,7 +103,7 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
         // What somebody has set for all nodes at once: nothing.
         BROKER if named.is_empty() => Ok((Vec::new(), true)),
         BROKER if world.brokers.iter().any(|broker| broker_id(broker.node).to_string() == named) => {
-            Ok((settings::of_nodes(copies(&world)), true))
+            Ok((settings::of_nodes(copies(&world), world.creates_topics), true))
         }
         BROKER => Err(Refused::new(ResponseError::InvalidRequest, format!("there is no broker {named:?}"))),
         _ => Err(Refused::new(

@@ -20,7 +20,7 @@ use kafka_protocol::protocol::StrBytes;
 use super::names::Topic;
 use super::places::{broker_id, nodes_of};
 use super::rights::Rights;
-use super::{at_once, find, names};
+use super::{admin, at_once, find, names};
 use crate::session::Session;
 use crate::{Caller, World, refusals};
 
@@ -54,7 +54,8 @@ async fn tell<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> 
         let mut asked = request.topics.unwrap_or_default();
         let mut seen = HashSet::new();
         asked.retain(|topic| seen.insert((topic.topic_id, topic.name.clone())));
-        let found = at_once(asked.iter().map(|topic| look_up(caller, topic)).collect()).await;
+        let creates = world.creates_topics && request.allow_auto_topic_creation;
+        let found = at_once(asked.iter().map(|topic| bring(caller, topic, creates, &world)).collect()).await;
         for (asked, found) in asked.into_iter().zip(found) {
             topics.push(match found {
                 Ok(topic) => told(&topic, &world).with_topic_authorized_operations(rights.on(&topic).await),
@@ -72,6 +73,31 @@ async fn tell<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> 
         .with_cluster_id(Some(StrBytes::from_string(world.cluster)))
         .with_topics(topics)
         .with_cluster_authorized_operations(rights)
+}
+
+/// Finds a topic, or `creates` one that is not there.
+async fn bring<C: Caller>(
+    caller: &C,
+    asked: &MetadataRequestTopic,
+    creates: bool,
+    world: &World,
+) -> Result<Topic, ResponseError> {
+    let found = look_up(caller, asked).await;
+    let is_missing = matches!(found, Err(ResponseError::UnknownTopicOrPartition));
+    // Who reads `eu.orders` before there is a stream `orders` does not want one of that name, which would hide eu's part for good. And what
+    // Kafka keeps for itself, as `__consumer_offsets`, would never have what its readers look for.
+    let is_reserved = |name: &TopicName| {
+        let first = name.split_once('.').map(|(first, _)| first);
+        name.starts_with("__") || world.regions.iter().any(|region| Some(region.as_str()) == first)
+    };
+    let Some(name) = asked.name.clone().filter(|name| creates && is_missing && !is_reserved(name)) else {
+        return found;
+    };
+    match admin::create_plain(caller, name).await {
+        Ok(()) => look_up(caller, asked).await,
+        Err(error) if error.is_retriable() => Err(ResponseError::LeaderNotAvailable),
+        Err(error) => Err(error),
+    }
 }
 
 async fn look_up<C: Caller>(caller: &C, asked: &MetadataRequestTopic) -> Result<Topic, ResponseError> {
@@ -269,6 +295,26 @@ mod tests {
             let named = ["orders", "none", "orders"].map(asked).to_vec();
             assert_eq!(told_in(&bus, version, Some(named)).await, ["orders 0", "none 3"]);
         }
+    }
+
+    #[tokio::test]
+    async fn a_topic_is_made_by_its_name_only_where_node_and_client_want_that() {
+        let bus = FakeBus::default();
+        let there = bus.clone();
+        bus.on("/meridian.v1.StreamService/CreateStream", move |request: v1::CreateStreamRequest| {
+            there.stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
+            Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
+        });
+        let named = || Some(["eu.bills", "shop.orders"].map(asked).to_vec());
+        assert_eq!(told_in(&bus, 12, named()).await, ["eu.bills 3", "shop.orders 3"]);
+        bus.create_topics();
+        let request = MetadataRequest::default().with_topics(named()).with_allow_auto_topic_creation(false);
+        assert_eq!(tell(&bus.caller(), 12, request).await.topics[1].error_code, 3);
+        assert_eq!(told_in(&bus, 12, named()).await, ["eu.bills 3", "shop.orders 0"]);
+        assert_eq!(
+            told_in(&bus, 12, Some(vec![asked("__consumer_offsets")])).await,
+            ["__consumer_offsets 3"]
+        );
     }
 
     #[tokio::test]

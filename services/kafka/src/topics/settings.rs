@@ -267,10 +267,15 @@ pub(super) fn told(settings: &v1::StreamSettings, copies: usize) -> Vec<Told> {
 }
 
 /// What all nodes are configured to, as far as Kafka's tools ask for it. It is said of new topics, and cannot be changed.
-pub(super) fn of_nodes(copies: usize) -> Vec<Told> {
+pub(super) fn of_nodes(copies: usize, creates_topics: bool) -> Vec<Told> {
     let text = |text: &str| text.to_owned();
     let all = [
-        ("auto.create.topics.enable", Kind::Flag, text("false"), "Who needs a topic creates it."),
+        (
+            "auto.create.topics.enable",
+            Kind::Flag,
+            creates_topics.to_string(),
+            "It is kafka.auto_create_topics in node.toml.",
+        ),
         ("compression.type", Kind::Text, text("producer"), "Events stay compressed as they were published."),
         (
             "default.replication.factor",

@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 use super::{
-    AuthSection, ClusterSection, ConsoleSection, LimitsSection, ListenSection, LogSection, NodeConfig,
-    NodeSection, PlacementSection, RaftSection, RuntimeSection, StorageSection, TelemetrySection, TlsSection,
-    WanTable,
+    AuthSection, ClusterSection, ConsoleSection, KafkaSection, LimitsSection, ListenSection, LogSection,
+    NodeConfig, NodeSection, PlacementSection, RaftSection, RuntimeSection, StorageSection, TelemetrySection,
+    TlsSection, WanTable,
 };
 
 /// All sections, whether they say more than defaults or not.
@@ -17,6 +17,7 @@ struct InForce<'a> {
     tls: &'a TlsSection,
     auth: &'a AuthSection,
     console: &'a ConsoleSection,
+    kafka: &'a KafkaSection,
     limits: &'a LimitsSection,
     storage: &'a StorageSection,
     raft: &'a RaftSection,
@@ -41,6 +42,7 @@ impl NodeConfig {
             tls,
             auth,
             console,
+            kafka,
             limits,
             storage,
             raft,
@@ -58,6 +60,7 @@ impl NodeConfig {
             tls,
             auth,
             console,
+            kafka,
             limits,
             storage,
             raft,

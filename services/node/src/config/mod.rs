@@ -55,6 +55,9 @@ pub struct NodeConfig {
     /// The console for browsers, which the admin listener serves at `/`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub console: ConsoleSection,
+    /// What clients of Kafka find, where `listen.kafka` lets them in.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub kafka: KafkaSection,
     /// Bounds on memory and on clients.
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: LimitsSection,
@@ -217,6 +220,15 @@ pub struct AuthSection {
     /// Whether clients must say who they are, by an API key or a certificate, and may do only what they were granted. Unless set, it is so
     /// where clients or nodes of other machines reach this node, but for `listen.insecure_non_loopback`.
     pub required: bool,
+}
+
+/// `[kafka]`: to be the same on all nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct KafkaSection {
+    /// Whether a topic that is not there is made when a client names it, as by Kafka's `auto.create.topics.enable`: with 4 partitions, in all
+    /// regions, if that client may create the stream. A mistyped name makes one too.
+    pub auto_create_topics: bool,
 }
 
 /// `[limits]`

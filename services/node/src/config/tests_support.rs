@@ -29,6 +29,7 @@ pub fn config_of_node(id: u32, folder: &Path) -> NodeConfig {
         tls: Default::default(),
         auth: Default::default(),
         console: Default::default(),
+        kafka: Default::default(),
         limits: Default::default(),
         storage: Default::default(),
         raft: Default::default(),

@@ -431,6 +431,7 @@ impl Plan {
             tls: if self.secure { security::section() } else { TlsSection::default() },
             auth: AuthSection { required: self.secure },
             console: Default::default(),
+            kafka: Default::default(),
             limits,
             storage,
             raft: RaftSection::default().over(self.wan.longest()),

@@ -86,13 +86,15 @@ impl Caller for NodeCaller {
     }
 
     fn world(&self) -> World {
-        let me = &self.bus.0.0.me;
+        let Parts { me, catalog, creates_topics, .. } = &self.bus.0.0;
         World {
             // Clients take the nodes of one region for a cluster.
             cluster: format!("{}.{}", me.cluster, me.region),
             me: me.node,
             brokers: self.brokers(),
             region: me.region.clone(),
+            regions: catalog.state().regions().map(|region| region.name.clone()).collect(),
+            creates_topics: *creates_topics,
         }
     }
 

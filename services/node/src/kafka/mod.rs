@@ -25,4 +25,6 @@ pub(crate) struct Parts {
     pub host: Arc<ShardHost>,
     /// Whoever lets clients in.
     pub guests: Guests,
+    /// Topics are made that clients name.
+    pub creates_topics: bool,
 }

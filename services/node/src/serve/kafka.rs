@@ -40,6 +40,7 @@ pub(super) fn serve(
         region: node.region.clone(),
         host: gateway.host().clone(),
         guests: Guests::new(gateway, routes),
+        creates_topics: node.config.kafka.auto_create_topics,
     });
     let settings = Settings {
         request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0).unwrap_or(usize::MAX),

@@ -326,6 +326,7 @@ fn config(folder: &Path, id: u16, region: RegionName, [client, peer, admin]: [u1
         tls: Default::default(),
         auth: Default::default(),
         console: Default::default(),
+        kafka: Default::default(),
         limits: Default::default(),
         storage: StorageSection { file_bytes: ByteSize::mib(32), stock: 1, ..StorageSection::default() },
         raft: RaftSection {

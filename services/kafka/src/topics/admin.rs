@@ -60,7 +60,9 @@ async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> Crea
     let made = at_once(request.topics.iter().map(|topic| create(caller, topic, timeout_ms)).collect()).await;
     let told = request.topics.iter().zip(made).map(|(topic, made)| {
         made.unwrap_or_else(|refused| {
-            CreatableTopicResult::default().with_error_code(refused.code()).with_error_message(refused.text())
+            CreatableTopicResult::default()
+                .with_error_code(refused.code_of_change())
+                .with_error_message(refused.text())
         })
         .with_name(topic.name.clone())
     });
@@ -196,7 +198,8 @@ pub(crate) async fn create_partitions<C: Caller>(
 async fn grow_all<C: Caller>(caller: &C, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
     let grown = request.topics.iter().map(|topic| grow(caller, topic, request.validate_only)).collect();
     let told = request.topics.iter().zip(at_once(grown).await).map(|(topic, grown)| {
-        let (error, message) = grown.map_or_else(|refused| (refused.code(), refused.text()), |()| (0, None));
+        let (error, message) =
+            grown.map_or_else(|refused| (refused.code_of_change(), refused.text()), |()| (0, None));
         CreatePartitionsTopicResult::default()
             .with_name(topic.name.clone())
             .with_error_code(error)
@@ -255,7 +258,7 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
         Err(refused) => DeletableTopicResult::default()
             .with_name(asked.name)
             .with_topic_id(asked.topic_id)
-            .with_error_code(refused.code())
+            .with_error_code(refused.code_of_change())
             .with_error_message(refused.text()),
     });
     DeleteTopicsResponse::default().with_responses(told.collect())
@@ -345,6 +348,7 @@ mod tests {
     use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
     use kafka_protocol::protocol::Encodable as _;
     use meridian_types::{Lane, Partition};
+    use meridian_wire::{ApiError, Reason};
 
     use super::*;
     use crate::fake::{FakeBus, HERE, batch};
@@ -411,6 +415,17 @@ mod tests {
         assert_eq!((made[0].topic_id, made[0].num_partitions), (topic.id(), 2));
         let taken = ask(vec![orders(), asked("eu.orders", 1, 1)]).await;
         assert_eq!(taken.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [36, 36]);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_stops_sends_admin_clients_to_another() {
+        let bus = FakeBus::default();
+        bus.on("/meridian.v1.StreamService/CreateStream", |_: v1::CreateStreamRequest| {
+            Err::<v1::CreateStreamResponse, _>(ApiError::new(Reason::NotReady, "this node is stopping"))
+        });
+        let request = CreateTopicsRequest::default().with_topics(vec![asked("orders", 1, 1)]);
+        let answer = create_all(&bus.caller(), request).await;
+        assert_eq!(answer.topics[0].error_code, ResponseError::NotController.code());
     }
 
     #[tokio::test]

@@ -182,7 +182,7 @@ async fn alter_all<C: Caller>(
     let altered = at_once(all.iter().map(|asked| alter(caller, asked, is_trial)).collect()).await;
     let told = all.into_iter().zip(altered).map(|(asked, altered)| match altered {
         Ok(()) => (asked, 0, None),
-        Err(refused) => (asked, refused.code(), refused.text()),
+        Err(refused) => (asked, refused.code_of_change(), refused.text()),
     });
     told.collect()
 }

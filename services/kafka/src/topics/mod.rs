@@ -64,6 +64,14 @@ impl Refused {
         self.error.code()
     }
 
+    /// The same where a change was asked of the controller. There clients know no other "not now" than that it is elsewhere.
+    fn code_of_change(&self) -> i16 {
+        match self.error {
+            ResponseError::NotLeaderOrFollower => ResponseError::NotController.code(),
+            error => error.code(),
+        }
+    }
+
     fn text(self) -> Option<StrBytes> {
         Some(StrBytes::from_string(self.message))
     }

@@ -86,6 +86,8 @@ pub(super) struct Clients {
     health: Health,
     server: JoinHandle<Result<(), Infallible>>,
     kafka: JoinHandle<Result<(), Infallible>>,
+    /// Cancelled once clients of Kafka are let in.
+    open: CancellationToken,
     close: CancellationToken,
     _beside: JoinSet<()>,
 }
@@ -107,14 +109,20 @@ impl Clients {
         beside.spawn(gateway.clone().keep_looking_for_missed());
         let (routes, health) =
             routes(&gateway).await.map_err(|error| ServeError::Server(error.to_string()))?;
-        let close = CancellationToken::new();
+        let (open, close) = (CancellationToken::new(), CancellationToken::new());
         let limits = &node.config.limits;
         let window = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);
         let age = node.config.tls.connection_age.into();
         let tls = node.tls.client.clone();
         let http = HttpLimits { window, frame: CLIENT_FRAME, requests: CLIENT_REQUESTS, age };
         let places = ConnectionPlaces::new(limits.connections);
-        let kafka = kafka::serve(node, listeners.kafka, (&gateway, routes.clone()), &places, close.clone());
+        let kafka = kafka::serve(
+            node,
+            listeners.kafka,
+            (&gateway, routes.clone()),
+            &places,
+            [open.clone(), close.clone()],
+        );
         let incoming = accept(listeners.client, "client", places, node.metrics.clone());
         let browsers = BrowserCalls::new(&gateway, routes.clone());
         let (services, kafka_port) =
@@ -124,7 +132,7 @@ impl Clients {
             serving.await;
             Ok(())
         });
-        Ok(Self { gateway, browsers, health, server, kafka, close, _beside: beside })
+        Ok(Self { gateway, browsers, health, server, kafka, open, close, _beside: beside })
     }
 
     /// The same services, for browsers.
@@ -134,12 +142,13 @@ impl Clients {
 
     /// Serves clients, as far as the node's shards let it, until a listener ends.
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
-        let Self { gateway, health, server, kafka, .. } = self;
+        let Self { gateway, health, server, kafka, open, .. } = self;
         let serving = async {
             let ready = node.region.until_ready(host);
             tokio::pin!(ready);
             if tokio::time::timeout(READ_ALONE_AFTER, &mut ready).await.is_err() {
                 gateway.set_readable();
+                open.cancel();
                 tracing::warn!(
                     "some shards have no leader that is found here, or still lack what was acknowledged without this node: readers \
                      get what is held here, publishes are refused"
@@ -156,6 +165,7 @@ impl Clients {
             };
             let _ = tokio::time::timeout(OWNER_WITHIN, first_owner).await;
             gateway.set_ready();
+            open.cancel();
             health.set_serving(true).await;
             tracing::info!(client = %node.config.listen.client, "ready");
             tokio::join!(

@@ -1,7 +1,7 @@
 //! The Kafka listener, where the node has one.
 //!
-//! Starts: with the client listener, on its certificates and within its limits. Until the node is ready clients are told to ask again. Ends: with
-//! that listener, once what is under way is answered. An error: it failed; the node ends.
+//! Starts: once the node serves anything, on the certificates and within the limits of the client listener. Who comes earlier waits: admin clients
+//! of Kafka do not ask twice. Ends: with that listener, once what is under way is answered. An error: it failed; the node ends.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use crate::kafka::{NodeBus, Parts};
 /// How long a client may ask nothing: as long as Kafka's own brokers let it, which clients rely on.
 const IDLE: Duration = Duration::from_secs(600);
 
-/// Serves clients of Kafka until `close`.
+/// Serves clients of Kafka from `open` until `close`.
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,
     (gateway, routes): (&Gateway, Routes),
     places: &ConnectionPlaces,
-    close: CancellationToken,
+    [open, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
     if listeners.is_empty() {
         return tokio::spawn(async move {
@@ -54,7 +54,9 @@ pub(super) fn serve(
         Some((stream, Peer { address: from, certificate }))
     });
     tokio::spawn(async move {
-        meridian_kafka::serve(incoming, bus, settings, close).await;
+        if close.run_until_cancelled(open.cancelled()).await.is_some() {
+            meridian_kafka::serve(incoming, bus, settings, close).await;
+        }
         Ok(())
     })
 }

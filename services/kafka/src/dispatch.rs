@@ -122,6 +122,7 @@ handlers! {
     Metadata => topics::metadata::metadata,
     DescribeCluster => topics::metadata::describe_cluster,
     DescribeTopicPartitions => topics::metadata::describe_topic_partitions,
+    ListPartitionReassignments => topics::metadata::list_partition_reassignments,
     ListOffsets => topics::offsets::list_offsets,
     OffsetForLeaderEpoch => topics::offsets::offset_for_leader_epoch,
     CreateTopics => topics::admin::create_topics,

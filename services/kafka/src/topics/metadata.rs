@@ -1,4 +1,5 @@
-//! Tells clients which nodes and topics there are, and whom to ask for a partition: Metadata, DescribeCluster, DescribeTopicPartitions.
+//! Tells clients which nodes and topics there are, and whom to ask for a partition: Metadata, DescribeCluster, DescribeTopicPartitions,
+//! ListPartitionReassignments.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -13,7 +14,8 @@ use kafka_protocol::messages::metadata_response::{
 };
 use kafka_protocol::messages::{
     BrokerId, DescribeClusterRequest, DescribeClusterResponse, DescribeTopicPartitionsRequest,
-    DescribeTopicPartitionsResponse, MetadataRequest, MetadataResponse, TopicName,
+    DescribeTopicPartitionsResponse, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
+    MetadataRequest, MetadataResponse, TopicName,
 };
 use kafka_protocol::protocol::StrBytes;
 
@@ -181,6 +183,15 @@ pub(crate) async fn describe_cluster<C: Caller>(
         .with_controller_id(broker_id(world.me))
         .with_cluster_id(StrBytes::from_string(world.cluster))
         .with_cluster_authorized_operations(rights)
+}
+
+/// Answers ListPartitionReassignments, which tools ask beside a topic's description. Nobody can begin one here.
+pub(crate) async fn list_partition_reassignments<C: Caller>(
+    _session: &Session<C>,
+    _version: i16,
+    _request: ListPartitionReassignmentsRequest,
+) -> ListPartitionReassignmentsResponse {
+    ListPartitionReassignmentsResponse::default().with_error_message(None)
 }
 
 /// Answers DescribeTopicPartitions.

@@ -103,9 +103,8 @@ impl<'a> Asked<'a> {
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
-                let next = Offset(partition.committed_offset.cast_unsigned());
-                let note = partition.committed_metadata.as_ref().map(ToString::to_string).unwrap_or_default();
-                all.lanes.insert(*lane, (next, note));
+                let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
+                all.lanes.insert(*lane, super::notes::kept(partition.committed_offset, metadata));
                 partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
             }
         }
@@ -144,9 +143,6 @@ fn lanes_of(
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
         let found = found.as_ref().map_err(refusals::error)?;
-        if partition.committed_offset < 0 {
-            return Err(ResponseError::InvalidCommitOffsetSize);
-        }
         if partition.committed_metadata.as_ref().is_some_and(|metadata| metadata.len() > METADATA_BYTES) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }

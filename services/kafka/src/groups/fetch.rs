@@ -57,7 +57,8 @@ impl Position {
     }
 
     fn of(partition: i32, known: &v1::CommittedLane) -> Self {
-        Self { partition, next: known.next.cast_signed(), note: text(&known.note), error: 0 }
+        let (next, note) = super::notes::told(known.next, &known.note);
+        Self { partition, next, note: text(note), error: 0 }
     }
 }
 

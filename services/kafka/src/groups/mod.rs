@@ -10,6 +10,7 @@ mod fetch;
 mod find;
 mod lists;
 mod membership;
+mod notes;
 mod remove;
 mod rights;
 mod share;

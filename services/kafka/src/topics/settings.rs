@@ -17,6 +17,9 @@ const LABEL: &str = "kafka.";
 /// How many partitions a topic has where nobody says it: as many as a stream that `meridian stream create` makes.
 pub(super) const PARTITIONS: u32 = 4;
 
+/// The bus refuses a shorter retention.
+const SHORTEST_RETENTION_MS: u64 = 60_000;
+
 /// What somebody has set, by Kafka's names.
 pub(super) type Configs = BTreeMap<String, String>;
 
@@ -161,6 +164,11 @@ fn parts(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
+/// The nearest bound that a stream can have. Kafka, too, keeps events for longer than it is told, until it next looks.
+fn at_least(name: &str, bound: u64) -> u64 {
+    bound.max(if name == RETENTION_MS { SHORTEST_RETENTION_MS } else { 1 })
+}
+
 /// What is set for a stream's topic.
 pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
     let noted = settings.labels.iter().filter_map(|(key, value)| {
@@ -170,6 +178,9 @@ pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
     let mut configs: Configs = noted.collect();
     for (name, kept) in [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)] {
         let Some(kept) = kept else { continue };
+        // Less than the least may have been asked for.
+        let asked = configs.get(name).and_then(|asked| asked.parse().ok());
+        let kept = asked.filter(|asked| at_least(name, *asked) == kept).unwrap_or(kept);
         configs.insert(name.to_owned(), kept.min(i64::MAX.cast_unsigned()).to_string());
         // Somebody has given the stream a retention since.
         if let Some(policy) = configs.get_mut(POLICY).filter(|policy| policy.as_str() == "compact") {
@@ -190,10 +201,12 @@ pub(super) fn write(configs: &Configs, settings: &mut v1::StreamSettings) -> Res
         let bound: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
         bound.and_then(|bound| u64::try_from(bound).ok()).filter(|_| !keeps_all)
     };
-    (settings.retention_ms, settings.retention_bytes) = (bound(RETENTION_MS), bound(RETENTION_BYTES));
+    let kept = |name: &str| bound(name).map(|bound| at_least(name, bound));
+    (settings.retention_ms, settings.retention_bytes) = (kept(RETENTION_MS), kept(RETENTION_BYTES));
     settings.labels.retain(|key, _| key.strip_prefix(LABEL).is_none_or(|name| known_as(name).is_err()));
     for (name, value) in configs {
-        if !matches!(name.as_str(), RETENTION_MS | RETENTION_BYTES) || bound(name).is_none() {
+        let is_as_asked = bound(name).is_some() && bound(name) == kept(name);
+        if !matches!(name.as_str(), RETENTION_MS | RETENTION_BYTES) || !is_as_asked {
             settings.labels.insert(format!("{LABEL}{name}"), value.clone());
         }
     }
@@ -316,6 +329,17 @@ fn majority(copies: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_retention_below_the_least_is_the_least_and_is_told_as_it_was_set() {
+        let asked = configs(&[(RETENTION_MS, "1000"), (RETENTION_BYTES, "0")]);
+        let mut settings = v1::StreamSettings::default();
+        write(&asked, &mut settings).unwrap();
+        assert_eq!((settings.retention_ms, settings.retention_bytes), (Some(60_000), Some(1)));
+        assert_eq!(read(&settings), asked);
+        settings.retention_ms = Some(90_000);
+        assert_eq!(read(&settings)[RETENTION_MS], "90000");
+    }
 
     fn configs(all: &[(&str, &str)]) -> Configs {
         all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()

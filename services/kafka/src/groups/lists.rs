@@ -68,6 +68,10 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
     let caller = session.caller();
     let of_group = |error| refusals::of_group(&error);
     let (me, tenant) = (caller.world().me, caller.tenant().map_err(of_group)?);
+    // The bus would still count those whose last member has just gone.
+    for group in session.groups().of(&tenant) {
+        group.until_left().await;
+    }
     let mut rows: BTreeMap<String, Row> = BTreeMap::new();
     let (groups, queues) = both(caller, "").await.map_err(of_group)?;
     for group in groups {

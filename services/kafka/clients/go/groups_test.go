@@ -93,6 +93,14 @@ func TestStaticMembers(t *testing.T) {
 			if first.hasLost() != lost {
 				t.Error("the other one had to give up something")
 			}
+
+			// Somebody says that it does not come back.
+			second.leave(t)
+			left, err := kadm.NewClient(client).LeaveGroup(ctx, kadm.LeaveGroup(topic).InstanceIDs("billing-1"))
+			if err != nil || left.Error() != nil {
+				t.Fatalf("%+v %v", left, err)
+			}
+			until(ctx, t, "the first one has all", func() bool { return len(first.partitions(topic)) == 4 })
 		})
 	}
 }

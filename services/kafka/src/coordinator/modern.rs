@@ -185,6 +185,10 @@ impl Modern {
         instance: Option<&Arc<str>>,
         comes_back: bool,
     ) -> Result<(), ResponseError> {
+        // Tools know a member by its own name alone.
+        let is_named =
+            |member: &Member| id.is_empty() && instance.is_some() && member.instance.as_ref() == instance;
+        let id = &self.members.iter().find(|(_, member)| is_named(member)).map_or(id, |(id, _)| id).clone();
         self.check_instance(id, instance)?;
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
         if comes_back && member.instance.is_some() {

@@ -18,6 +18,7 @@ use super::{CONSUMER, code, kept, rights, text};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::classic::{Answer, Ask, Join, Profile, Protocol, Who};
+use crate::coordinator::group::Members;
 use crate::messages;
 use crate::session::Session;
 
@@ -196,9 +197,13 @@ async fn leave<C: Caller>(
     }
     let mut told = Vec::with_capacity(members.len());
     for member in members {
-        let leave = Ask::Leave(who(&member.member_id, member.group_instance_id.as_ref()));
+        let who = who(&member.member_id, member.group_instance_id.as_ref());
         let left = match &known {
-            Some(group) => done(group.ask(leave).await),
+            // Its members leave by their signs of life. This is a tool, which says that one does not come back.
+            Some(group) if group.look(|members| matches!(members, Members::Modern(_))) => {
+                group.leave(&who, false)
+            }
+            Some(group) => done(group.ask(Ask::Leave(who)).await),
             None => Err(ResponseError::UnknownMemberId),
         };
         let response = MemberResponse::default()

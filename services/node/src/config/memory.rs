@@ -44,6 +44,9 @@ const REPAIR: u64 = 64 << 20;
 /// Where events are traced: batches that wait to be looked at, one that is decompressed, and spans that wait to be sent.
 const TRACES: u64 = TRACED_BYTES as u64 + (40 << 20);
 
+/// Members of Kafka's groups, and the sessions of its share groups: `meridian_kafka` takes no more for them.
+const KAFKA_GROUPS: u64 = 64 << 20;
+
 impl NodeConfig {
     /// The most memory that the node's process takes, whatever clients and peers do. Counted are:
     ///
@@ -97,6 +100,7 @@ impl NodeConfig {
             SHARED_ANSWER_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,
+            self.listen.kafka.map_or(0, |_| KAFKA_GROUPS),
             limits.group_bytes.0.saturating_add(GROUPS_BEYOND_LIMIT),
             (limits.connections as u64)
                 .saturating_add(REFUSED_AT_ONCE as u64)
@@ -142,7 +146,7 @@ mod tests {
         let connections = (config.limits.connections + REFUSED_AT_ONCE) as u64;
         assert_eq!(more(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_CONNECTION);
         let kafka = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
-        assert_eq!(more(&|c| c.listen.kafka = kafka), config.limits.publish_bytes_in_flight.0);
+        assert_eq!(more(&|c| c.listen.kafka = kafka), config.limits.publish_bytes_in_flight.0 + KAFKA_GROUPS);
         assert_eq!(more(&|c| c.limits.requests += 1), REQUEST);
         assert_eq!(more(&|c| c.telemetry.traces = true), TRACES);
         assert_eq!(more(&|c| c.limits.subscribers += 1), SUBSCRIPTION);

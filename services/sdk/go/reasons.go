@@ -46,7 +46,7 @@ const (
 	ReasonStreamRecreated = "STREAM_RECREATED"
 	// The stream was changed by another meanwhile.
 	ReasonVersionConflict = "VERSION_CONFLICT"
-	// A durability that is not offered.
+	// More regions are asked for than have nodes, or a durability that is not offered.
 	ReasonDurabilityUnavailable = "DURABILITY_UNAVAILABLE"
 	// An older epoch of a producer.
 	ReasonProducerFenced = "PRODUCER_FENCED"
@@ -119,7 +119,7 @@ var advice = map[string]string{
 	ReasonStreamExists:          "Change the stream's settings instead, or choose another name.",
 	ReasonStreamRecreated:       "Read the stream's row again: it has another id, and old cursors do not hold for it.",
 	ReasonVersionConflict:       "Read the stream's row again, and decide anew.",
-	ReasonDurabilityUnavailable: "Publish with `LEVEL_REGION`.",
+	ReasonDurabilityUnavailable: "Ask for fewer regions, or publish with `LEVEL_REGION`.",
 	ReasonProducerFenced:        "Stop: another producer has taken over under this id. Call `InitProducer` to begin anew.",
 	ReasonProducerExpired:       "Read what is stored, then call `InitProducer` and go on. Sending the batch again under a new id may double it.",
 	ReasonOutOfSequence:         "Send the batches before this one first. Where they were acknowledged, call `InitProducer`.",

@@ -2901,7 +2901,11 @@ type RegionGap struct {
 	// The same: by its own retention the region would not keep them any more.
 	IsExpired bool `protobuf:"varint,9,opt,name=is_expired,json=isExpired,proto3" json:"is_expired,omitempty"`
 	// The same: regions that have them, so that readers get them from there.
-	HeldBy        []string `protobuf:"bytes,10,rep,name=held_by,json=heldBy,proto3" json:"held_by,omitempty"`
+	HeldBy []string `protobuf:"bytes,10,rep,name=held_by,json=heldBy,proto3" json:"held_by,omitempty"`
+	// The region had them, and dropped them before their time: a disk was full. Otherwise it never got them.
+	DroppedEarly bool `protobuf:"varint,11,opt,name=dropped_early,json=droppedEarly,proto3" json:"dropped_early,omitempty"`
+	// Of those: the bus received none of them before this.
+	OldestMs      uint64 `protobuf:"varint,12,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3004,6 +3008,20 @@ func (x *RegionGap) GetHeldBy() []string {
 		return x.HeldBy
 	}
 	return nil
+}
+
+func (x *RegionGap) GetDroppedEarly() bool {
+	if x != nil {
+		return x.DroppedEarly
+	}
+	return false
+}
+
+func (x *RegionGap) GetOldestMs() uint64 {
+	if x != nil {
+		return x.OldestMs
+	}
+	return 0
 }
 
 type DigestLaneRequest struct {
@@ -4629,7 +4647,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x10ListGapsResponse\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12*\n" +
 	"\x04gaps\x18\x02 \x03(\v2\x16.meridian.v1.RegionGapR\x04gaps\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xa3\x02\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xe5\x02\n" +
 	"\tRegionGap\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x12\n" +
@@ -4642,7 +4660,9 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"is_expired\x18\t \x01(\bR\tisExpired\x12\x17\n" +
 	"\aheld_by\x18\n" +
-	" \x03(\tR\x06heldBy\"\x92\x01\n" +
+	" \x03(\tR\x06heldBy\x12#\n" +
+	"\rdropped_early\x18\v \x01(\bR\fdroppedEarly\x12\x1b\n" +
+	"\toldest_ms\x18\f \x01(\x04R\boldestMs\"\x92\x01\n" +
 	"\x11DigestLaneRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12%\n" +
 	"\x04lane\x18\x02 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x14\n" +

@@ -37,6 +37,12 @@
       <artifactId>connect-runtime</artifactId>
       <version>${kafka.version}</version>
     </dependency>
+    <!-- Connect's file connectors, with which the Kafka listener is tested. -->
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-file</artifactId>
+      <version>${kafka.version}</version>
+    </dependency>
     <!-- Where what they log goes: without one nothing is said. Kafka's own distribution has this one too. -->
     <dependency>
       <groupId>org.apache.logging.log4j</groupId>

@@ -1,49 +1,16 @@
-"""A service comes from a real Kafka by MirrorMaker 2, as docs/from-kafka.md says it."""
+"""A service comes from a real Kafka by MirrorMaker 2, as docs/from-kafka.md says it, and goes there."""
 
 from __future__ import annotations
 
-import os
 import re
-import socket
-import subprocess
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import confluent_kafka
 import pytest
 
 from libraries import Event, Librdkafka, nodes
-
-HERE = Path(__file__).resolve().parent
-PEERS = HERE / "../../../../benches/peers/kafka"
-MANUAL = HERE / "../../../../docs/from-kafka.md"
-
-Start = Callable[..., subprocess.Popen[bytes]]
-
-
-@pytest.fixture
-def java(tmp_path: Path) -> Iterator[Start]:
-    """Starts a program of Kafka's, which ends with the test."""
-    running = []
-
-    def start(main: str, *arguments: str) -> subprocess.Popen[bytes]:
-        options = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
-        options += [f"-Dlog4j2.configurationFile={PEERS / 'log4j2.properties'}"]
-        command = ["java", *options, "-cp", f"{os.environ['KAFKA_JARS']}/*", main, *arguments]
-        with (tmp_path / main).open("wb") as log:
-            running.append(subprocess.Popen(command, stdout=log, stderr=log))
-        return running[-1]
-
-    yield start
-    for process in running:
-        process.kill()
-        process.wait()
-
-
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
+from programs import ROOT, Programs
 
 
 def letters(first: int, end: int) -> list[Event]:
@@ -51,59 +18,59 @@ def letters(first: int, end: int) -> list[Event]:
     return [Event(b"%d" % n, time=int(1000 * time.time())) for n in range(first, end)]
 
 
-def position() -> int:
-    """Where the group goes on in the cluster that it is to move to. Below 0: it has none there."""
-    asks = confluent_kafka.Consumer({"bootstrap.servers": nodes("us"), "group.id": "post"})
-    [place] = asks.committed([confluent_kafka.TopicPartition("letters", 0)], timeout=30)
+def position(region: str, topic: str) -> int:
+    """Where the group of a topic's name goes on. Below 0: it has no position there."""
+    asks = confluent_kafka.Consumer({"bootstrap.servers": nodes(region), "group.id": topic})
+    [place] = asks.committed([confluent_kafka.TopicPartition(topic, 0)], timeout=30)
     asks.close()
     return int(place.offset)
 
 
-def test_a_service_moves(java: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    old = free_address()
-    monkeypatch.setenv("KAFKA_OLD", old)
-    settings = (PEERS / "broker.properties").read_text()
-    for name, value in {
-        "BROKER": old,
-        "CONTROLLER": free_address(),
-        "DATA": tmp_path / "old",
-        "FLUSH": "",
-    }.items():
-        settings = settings.replace(f"@{name}@", str(value))
-    broker = tmp_path / "broker.properties"
-    broker.write_text(settings)
-    made = java("kafka.tools.StorageTool", "format", "--standalone", "-t", "A" * 21 + "Q", "-c", str(broker))
-    assert made.wait() == 0
-    java("kafka.Kafka", str(broker))
+def settings(source: str, target: str, topic: str) -> str:
+    """Those of the manual, for one topic and its group."""
+    manual = (ROOT / "docs/from-kafka.md").read_text()
+    [text] = re.findall(r"```properties\n(clusters = .*?)```", manual, re.DOTALL)
+    for name, region in {"old": source, "new": target}.items():
+        text = re.sub(rf"(?m)^({name}\.bootstrap\.servers) = .*$", rf"\1 = {nodes(region)}", text)
+    text = re.sub(r"(?m)(\.interval\.seconds) = 10$", r"\1 = 1", text)
+    text += f"old->new.topics = {topic}\nold->new.groups = {topic}\n"
+    # That Kafka has one node.
+    own = ["checkpoints.topic", "heartbeats.topic", "offset-syncs.topic"]
+    own += ["config.storage", "offset.storage", "status.storage"]
+    return text + "replication.factor = 1\n" + "".join(f"{one}.replication.factor = 1\n" for one in own)
 
-    library = Librdkafka()
-    library.create("letters", 1, "old")
-    library.publish("old", "letters", letters(0, 100))
-    before = library.member("old", "post", ["letters"])
+
+@pytest.mark.usefixtures("old")
+@pytest.mark.parametrize(("source", "target"), [("old", "us"), ("us", "old")])
+def test_a_service_moves(java: Programs, tmp_path: Path, source: str, target: str) -> None:
+    library, topic = Librdkafka(), f"letters-to-{target}"
+    library.create(topic, 1, source)
+    library.publish(source, topic, letters(0, 100))
+    before = library.member(source, topic, [topic])
     handled = 0
     while handled < 100:
         handled += len(before.poll())
     before.commit()
     before.close()
 
-    [mirror] = re.findall(r"```properties\n(clusters = .*?)```", MANUAL.read_text(), re.DOTALL)
-    for name, value in {"old": old, "new": nodes("us")}.items():
-        mirror = re.sub(rf"(?m)^({name}\.bootstrap\.servers) = .*$", rf"\1 = {value}", mirror)
-    (tmp_path / "mm2.properties").write_text(re.sub(r"(?m)(\.interval\.seconds) = 10$", r"\1 = 1", mirror))
-    java("org.apache.kafka.connect.mirror.MirrorMaker", str(tmp_path / "mm2.properties"))
-    deadline = time.monotonic() + 60
-    while (first := position()) < 0:
-        said = (tmp_path / "org.apache.kafka.connect.mirror.MirrorMaker").read_text()
-        assert time.monotonic() < deadline, f"the position of the group does not come:\n{said[-8000:]}"
-        time.sleep(0.5)
+    (tmp_path / "mm2.properties").write_text(settings(source, target, topic))
+    java.start("org.apache.kafka.connect.mirror.MirrorMaker", tmp_path / "mm2.properties")
+    java.until("the position of the group comes", lambda: position(target, topic) >= 0)
+    first = position(target, topic)
     assert 0 < first <= 100
 
     # It goes on live.
-    library.publish("old", "letters", letters(100, 110))
-    after = library.member("us", "post", ["letters"])
+    library.publish(source, topic, letters(100, 110))
+    after = library.member(target, topic, [topic])
     came: list[Event] = []
-    while len(came) < 110 - first:
-        assert time.monotonic() < deadline, f"{len(came)} events came from {first} on"
-        came += after.poll()
+
+    def has_all() -> bool:
+        came.extend(after.poll())
+        return bool(came) and came[-1].value == b"109"
+
+    java.until("the last event comes", has_all)
     after.close()
-    assert [event.value for event in came] == [b"%d" % n for n in range(first, 110)]
+    values = [event.value for event in came]
+    # A later position may have come meanwhile.
+    assert 10 <= len(values) <= 110 - first
+    assert values == [b"%d" % n for n in range(110 - len(values), 110)]

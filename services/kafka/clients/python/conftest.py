@@ -1,0 +1,31 @@
+"""Kafka's own programs, for the tests that need one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from programs import Programs, free_address, settings
+
+
+@pytest.fixture
+def java(tmp_path: Path) -> Iterator[Programs]:
+    programs = Programs(tmp_path)
+    yield programs
+    programs.end()
+
+
+@pytest.fixture
+def old(java: Programs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The address of a real Kafka, which the libraries know as region `old`."""
+    address = free_address()
+    monkeypatch.setenv("KAFKA_OLD", address)
+    broker = tmp_path / "broker.properties"
+    places = {"BROKER": address, "CONTROLLER": free_address(), "DATA": str(tmp_path / "old"), "FLUSH": ""}
+    broker.write_text(settings("broker", places))
+    made = java.start("kafka.tools.StorageTool", "format", "--standalone", "-t", "A" * 21 + "Q", "-c", broker)
+    assert made.wait() == 0
+    java.start("kafka.Kafka", broker)
+    return address

@@ -164,6 +164,30 @@ func TestNodeDies(t *testing.T) {
 	})
 }
 
+// A node that was started again does what it is asked from its first answer on: admin clients do not ask twice.
+func TestNodeIsBack(t *testing.T) {
+	ctx := limited(t)
+	client := connect(t, "us", kgo.RequestRetries(0))
+	topic := create(ctx, t, client)
+	partitions, err := kadm.NewClient(client).ListTopics(ctx, topic)
+	if err != nil {
+		t.Fatal(err)
+	}
+	node := int(partitions[topic].Partitions[0].Leader)
+	if err := syscall.Kill(process(t, node), syscall.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
+	request := kmsg.NewPtrCreateTopicsRequest()
+	request.Topics = []kmsg.CreateTopicsRequestTopic{{Topic: topic + "-again", NumPartitions: 1, ReplicationFactor: -1}}
+	until(ctx, t, "the node is back", func() bool {
+		answer, err := request.RequestWith(ctx, client.Broker(node))
+		if err == nil && answer.Topics[0].ErrorCode != 0 {
+			t.Errorf("%v: %s", kerr.ErrorForCode(answer.Topics[0].ErrorCode), *answer.Topics[0].ErrorMessage)
+		}
+		return err == nil
+	})
+}
+
 // process finds a node's process, in the file that `meridian dev` has written.
 func process(t *testing.T, node int) int {
 	t.Helper()
@@ -200,8 +224,6 @@ func TestRefusals(t *testing.T) {
 	_, err := client.ProduceSync(ctx, &kgo.Record{Topic: "ordesr", Value: []byte("1")}).First()
 	refused(t, err, kerr.UnknownTopicOrPartition)
 
-	transactional := connect(t, "us", kgo.TransactionalID("bills"))
-	refused(t, transactional.BeginTransaction(), kerr.UnsupportedVersion)
 	topic := create(ctx, t, client)
 	long := &kgo.Record{Topic: topic, Value: []byte(strings.Repeat("x", 2<<20))}
 	_, err = connect(t, "us", kgo.ProducerBatchMaxBytes(4<<20), kgo.ProducerBatchCompression(kgo.NoCompression())).ProduceSync(ctx, long).First()

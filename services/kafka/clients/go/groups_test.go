@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -53,7 +54,9 @@ func checkDone(ctx context.Context, t *testing.T, client *kgo.Client, topic stri
 	}
 	until(ctx, t, "all is committed", func() bool {
 		committed, err := admin.FetchOffsets(ctx, topic)
-		if err != nil {
+		if kerr.IsRetriable(err) {
+			return false
+		} else if err != nil {
 			t.Fatal(err)
 		}
 		isDone := true

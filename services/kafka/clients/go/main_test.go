@@ -27,15 +27,20 @@ func limited(t *testing.T) context.Context {
 	return ctx
 }
 
-// connect opens a client of a region, which ends with the test.
-func connect(t *testing.T, region string, options ...kgo.Opt) *kgo.Client {
+// settings are those of a client of a region, and these.
+func settings(t *testing.T, region string, options ...kgo.Opt) []kgo.Opt {
 	t.Helper()
 	seeds := os.Getenv("KAFKA_" + strings.ToUpper(region))
 	if seeds == "" {
 		t.Fatal("run this by ../test.sh, which starts a world")
 	}
-	options = append([]kgo.Opt{kgo.SeedBrokers(strings.Split(seeds, ",")...), kgo.MetadataMinAge(100 * time.Millisecond)}, options...)
-	client, err := kgo.NewClient(options...)
+	return append([]kgo.Opt{kgo.SeedBrokers(strings.Split(seeds, ",")...), kgo.MetadataMinAge(100 * time.Millisecond)}, options...)
+}
+
+// connect opens a client of a region, which ends with the test.
+func connect(t *testing.T, region string, options ...kgo.Opt) *kgo.Client {
+	t.Helper()
+	client, err := kgo.NewClient(settings(t, region, options...)...)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Tests the Kafka listener with Kafka's clients as they are: franz-go, kafka-python, librdkafka, kafkajs, the Java client in Kafka's console tools,
-# and MirrorMaker 2. They meet in a world of two regions, and then in one that asks who calls. `test.sh go tools` runs these alone.
+# Tests the Kafka listener with Kafka's clients as they are: franz-go (`go`), kafka-python and librdkafka (`python`), kafkajs (`node`), the Java client
+# in Kafka's console tools (`tools`), Kafka Connect and MirrorMaker 2 (`connect`). They meet in a world of two regions, and then in one that asks who
+# calls. `test.sh go tools` runs these alone. MERIDIAN_PORTS is the first port of the worlds; free ones are taken if not given.
 # Needs: $MERIDIAN_BIN, the command `meridian`. Go, Python 3.9, Node.js and Java are skipped where they are not; packages go to $MERIDIAN_BUILD.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}" "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect)
 
 # What is there, and its packages.
 there=()
@@ -23,13 +24,19 @@ prepare_go() {
     there+=(go)
 }
 venv=$MERIDIAN_BUILD/kafka-clients-venv
-prepare_python() {
+has_python() {
     # Anew only when what is wanted has changed.
-    if ! diff -q python/requirements.txt "$venv/installed" >/dev/null 2>&1; then
-        python3 -m venv --clear "$venv" || { skip Python 'this machine has no python3 with venv'; return; }
-        "$venv/bin/python" -m pip install -q -r python/requirements.txt || { skip Python 'its packages are out of reach'; return; }
-        cp python/requirements.txt "$venv/installed"
-    fi
+    ! diff -q python/requirements.txt "$venv/installed" >/dev/null 2>&1 || return 0
+    python3 -m venv --clear "$venv" || { skip Python 'this machine has no python3 with venv'; return 1; }
+    "$venv/bin/python" -m pip install -q -r python/requirements.txt || { skip Python 'its packages are out of reach'; return 1; }
+    cp python/requirements.txt "$venv/installed"
+}
+has_java() {
+    KAFKA_JARS=$(../../../benches/peers/kafka/fetch.sh) || { skip Java 'there is no Java with Maven, or its packages are out of reach'; return 1; }
+    export KAFKA_JARS
+}
+prepare_python() {
+    has_python || return 0
     (cd python && "$venv/bin/ruff" format --no-cache --quiet --check . && "$venv/bin/ruff" check --no-cache --quiet .)
     (cd python && "$venv/bin/mypy" --cache-dir "$venv/mypy" --no-error-summary ./*.py)
     there+=(python)
@@ -41,14 +48,16 @@ prepare_node() {
     there+=(node)
 }
 prepare_tools() {
-    there+=(tools)
+    ! has_java || there+=(tools)
 }
-# MirrorMaker, which Python starts, is in there too.
-KAFKA_JARS=$(../../../benches/peers/kafka/fetch.sh) || skip Java 'there is no Java with Maven, or its packages are out of reach'
-export KAFKA_JARS
+# Python starts these programs.
+prepare_connect() {
+    ! { has_java && has_python; } || there+=(connect)
+}
 for client in "${wanted[@]}"; do
-    [[ "$client" == tools && -z "$KAFKA_JARS" ]] || "prepare_$client"
+    "prepare_$client"
 done
+((${#there[@]} > 0)) || exit 0
 
 folder=$(mktemp -d)
 world=''
@@ -69,7 +78,7 @@ trap leave EXIT
 
 # Starts a world in a folder of its own, and finds out where Kafka's clients reach it.
 start() {
-    "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" "${@:2}" >"$folder/$1.log" 2>&1 &
+    "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}" >"$folder/$1.log" 2>&1 &
     world=$!
     until grep -q '^cluster: ' "$folder/$1.log"; do
         kill -0 $world 2>/dev/null || { cat "$folder/$1.log" >&2; exit 1; }
@@ -88,15 +97,23 @@ all() {
     done
 }
 test_go() {
-    local tests=(-skip '^TestSecure')
+    local tests=(-skip '^TestSecure|^TestNode')
     [[ "$1" == plain ]] || tests=(-run '^TestSecure')
-    (cd go && go test -vet=off -count=1 -timeout 10m "${tests[@]}" .)
+    go_test "${tests[@]}"
+}
+go_test() {
+    (cd go && go test -vet=off -count=1 -timeout 10m "$@" .)
 }
 test_python() {
     local tests=(-k 'not secure')
     [[ "$1" == plain ]] || tests=(-k secure)
-    [[ -n "$KAFKA_JARS" ]] || tests+=(--ignore test_mirror_maker.py)
-    (cd python && "$venv/bin/python" -B -m pytest -q "${tests[@]}")
+    pytest "${tests[@]}" --ignore test_connect.py --ignore test_mirror_maker.py
+}
+test_connect() {
+    [[ "$1" != plain ]] || pytest test_connect.py test_mirror_maker.py
+}
+pytest() {
+    (cd python && "$venv/bin/python" -B -m pytest -q "$@")
 }
 test_node() {
     node --test --test-reporter=spec node/kafkajs.test.js
@@ -108,6 +125,8 @@ test_tools() {
 unset MERIDIAN_API_KEY MERIDIAN_API_KEY_FILE MERIDIAN_TLS_CA MERIDIAN_ENDPOINT MERIDIAN_CONTEXT
 start plain --regions us,eu --nodes 3 --processes --respawn
 all plain
+# These kill nodes. The elections that follow are to disturb no other test.
+[[ " ${there[*]} " != *' go '* ]] || go_test -run '^TestNode'
 end
 start secure --regions us --secure
 export MERIDIAN_TLS_CA=$folder/secure/pki/ca.crt

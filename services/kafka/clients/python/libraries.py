@@ -109,6 +109,9 @@ class KafkaPython:
             partition_assignment_strategy=[assignor],
             **self.settings,
         )
+        # A leader that shares out before it has heard of a topic gives nobody anything.
+        for topic in topics:
+            consumer.partitions_for_topic(topic)
         return KafkaPythonMember(consumer)
 
 

@@ -102,6 +102,7 @@ else
     step 'the console in a browser' console e2e
     step examples services/sdk/examples/test.sh
     step 'the Go client' services/sdk/go/test.sh
+    step 'clients of Kafka' services/kafka/clients/test.sh go python node
     step 'the Terraform provider' terraform/provider/test.sh
     step 'the install page' infra/package/test.sh
     step 'a region as code' terraform/modules/region/test.sh

@@ -87,7 +87,11 @@ pub(super) async fn queue<C: Caller>(
     Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_some()))
 }
 
-async fn either<C: Caller>(
+/// A group or a work queue of a stream, if there is one.
+///
+/// # Errors
+/// Those of the call.
+pub(super) async fn either<C: Caller>(
     caller: &C,
     stream: &str,
     name: &StreamName,

@@ -26,6 +26,7 @@ use meridian_wire::v1;
 use parking_lot::Mutex;
 
 use super::*;
+use crate::Caller as _;
 use crate::fake::{FakeBus, FakeCaller};
 use crate::session::Session;
 use crate::topic::find::by_id;
@@ -315,4 +316,31 @@ async fn a_member_has_what_its_pattern_matches_and_it_may_read() {
     assert_eq!(has, ["orders", "orders-2"]);
     let by_name = beats.with_subscribed_topic_names(Some(vec![TopicName(text("orders-2"))]));
     assert_eq!(hear(by_name.with_subscribed_topic_regex(Some(text("")))).await.1, ["orders-2"]);
+}
+
+#[tokio::test]
+async fn a_transaction_is_refused_positions_of_a_group_that_works_elsewhere() {
+    use kafka_protocol::messages::TxnOffsetCommitRequest;
+    use kafka_protocol::messages::txn_offset_commit_request::{
+        TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+    };
+
+    let rig = Rig::new();
+    let here = rig.session.caller().world().region.to_string();
+    for (active, error) in [(here, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
+        rig.bus.on("/meridian.v1.GroupService/GetGroup", move |_: v1::GetGroupRequest| {
+            let group = v1::Group { active_region: active.clone(), ..v1::Group::default() };
+            Ok(v1::GetGroupResponse { group: Some(group) })
+        });
+        let topic = TxnOffsetCommitRequestTopic::default()
+            .with_name(TopicName(text("orders")))
+            .with_partitions(vec![TxnOffsetCommitRequestPartition::default().with_committed_offset(3)]);
+        let request = TxnOffsetCommitRequest::default()
+            .with_transactional_id(text("copier").into())
+            .with_group_id(id("billing"))
+            .with_generation_id(-1)
+            .with_topics(vec![topic]);
+        let answer = txn_offset_commit(&rig.session, 3, request).await;
+        assert_eq!(answer.topics[0].partitions[0].error_code, error);
+    }
 }

@@ -12,10 +12,14 @@ use kafka_protocol::messages::{OffsetCommitRequest, TxnOffsetCommitRequest, TxnO
 use meridian_wire::v1;
 use v1::transaction_request::{Add, Ask};
 
+use super::bus_groups;
 use super::commit::{Asked, Positions};
-use crate::Caller;
+use crate::coordinator::GroupName;
+use crate::coordinator::group::Group;
+use crate::coordinator::seat::Place;
 use crate::session::Session;
 use crate::transactions::Producer;
+use crate::{Caller, refusals};
 
 /// Answers TxnOffsetCommit.
 pub(crate) async fn txn_offset_commit<C: Caller>(
@@ -40,10 +44,16 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         admitted => admitted,
     };
     let added = match admitted {
-        Ok((name, _, all)) if !all.is_empty() => {
-            let positions =
-                all.iter().map(|positions| of_transaction(name.name.as_str(), positions)).collect();
-            producer.ask(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions })).await.map(drop)
+        Ok((name, group, all)) if !all.is_empty() => {
+            let add = async {
+                for positions in &all {
+                    check_works_here(session.caller(), group.as_deref(), &name, positions).await?;
+                }
+                let positions =
+                    all.iter().map(|positions| of_transaction(name.name.as_str(), positions)).collect();
+                producer.ask(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions })).await.map(drop)
+            };
+            add.await
         }
         Ok(_) => Ok(()),
         // This is what producers know it by.
@@ -58,6 +68,24 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         TxnOffsetCommitResponseTopic::default().with_name(name).with_partitions(partitions)
     });
     TxnOffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+/// Positions that the bus would not keep are refused now, while the transaction can still be aborted: its events must not stand without them.
+async fn check_works_here<C: Caller>(
+    caller: &C,
+    group: Option<&Group<C>>,
+    name: &GroupName,
+    positions: &Positions,
+) -> Result<(), ResponseError> {
+    let seat = group.and_then(|group| group.seat(positions.stream));
+    if seat.is_some_and(|seat| matches!(seat.place(), Place::Taken { .. })) {
+        return Ok(());
+    }
+    let found = bus_groups::either(caller, positions.name.as_str(), &name.name).await;
+    let Some(found) = found.map_err(|error| refusals::of_group(&error))? else { return Ok(()) };
+    let is_elsewhere =
+        !found.active_region.is_empty() && found.active_region != caller.world().region.as_str();
+    if is_elsewhere || found.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
 }
 
 fn as_in_a_commit(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTopic {

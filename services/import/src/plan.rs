@@ -209,7 +209,9 @@ impl Planner {
         if name == NOTES {
             return Err(format!("stream {NOTES} is for the notes of imports: choose another name"));
         }
-        if plan.source.cluster == self.cluster && name == plan.topic {
+        // The Kafka listener of a region goes by the cluster's id, a dot, and the region.
+        let is_own = plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
+        if is_own && name == plan.topic {
             return Err("it is a stream of this very cluster: name a broker of Kafka as --bootstrap-server"
                 .to_owned());
         }

@@ -80,7 +80,7 @@ trap leave EXIT
 start() {
     "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}" >"$folder/$1.log" 2>&1 &
     world=$!
-    until grep -q '^cluster: ' "$folder/$1.log"; do
+    until grep -qs '^cluster: ' "$folder/$1.log"; do
         kill -0 $world 2>/dev/null || { cat "$folder/$1.log" >&2; exit 1; }
         sleep 0.1
     done

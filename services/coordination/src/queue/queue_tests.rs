@@ -16,6 +16,7 @@ use super::*;
 use crate::queue_settings::millis;
 use crate::stored::GroupId;
 
+#[path = "named_lanes_tests.rs"]
 mod named_lanes;
 
 const STREAM: StreamId = StreamId(7);

@@ -342,7 +342,8 @@ mod tests {
         assert_eq!(StoredFormat::of(Some(&[1, 0, 0, 0])), StoredFormat::Older);
         assert_eq!(StoredFormat::of(Some(&[2, 0, 0, 0])), StoredFormat::Current);
         assert_eq!(StoredFormat::of(Some(&[3, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::of(Some(&[4, 0, 0, 0])), StoredFormat::Newer(4));
+        assert_eq!(StoredFormat::of(Some(&[4, 0, 0, 0])), StoredFormat::Current);
+        assert_eq!(StoredFormat::of(Some(&[5, 0, 0, 0])), StoredFormat::Newer(5));
         assert_eq!(StoredFormat::of(Some(&[0, 0, 0, 0])), StoredFormat::Garbled);
         assert_eq!(StoredFormat::of(Some(&[1])), StoredFormat::Garbled);
     }

@@ -50,6 +50,8 @@ use crate::plan::{Row, Spans};
 
 /// How long anything may take that should take seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// How long threads are waited for when all is over.
+const LAST_WAIT: Duration = Duration::from_secs(2);
 
 /// Measures Meridian beside NATS JetStream and Kafka with MirrorMaker 2.
 ///
@@ -148,8 +150,15 @@ impl Args {
     }
 }
 
-#[tokio::main]
-async fn main() -> ExitCode {
+fn main() -> std::io::Result<ExitCode> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let code = runtime.block_on(until_done());
+    // A sender on a thread of its own would wait for ever for servers that are gone.
+    runtime.shutdown_timeout(LAST_WAIT);
+    Ok(code)
+}
+
+async fn until_done() -> ExitCode {
     let args = Args::parse();
     if args.list {
         for row in rows::all() {

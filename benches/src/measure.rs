@@ -246,10 +246,13 @@ impl Bench<'_> {
         let (start, started) = watch::channel(None);
         let (publish, published_all) = watch::channel(None);
         let mut readers: Vec<JoinHandle<Result<Read, BenchError>>> = Vec::new();
+        let runtime = read::runtime_for(load.readers > 1)?;
         for _ in 0..load.readers {
-            let reader = cluster.reader(place.regions().len() - 1, stream).await?;
+            // A connection is served by the runtime that has made it.
+            let begin = cluster.reader(place.regions().len() - 1, stream);
+            let reader = tokio::task::block_in_place(|| runtime.block_on(begin))?;
             let reading = read::read(reader, self.spans.warm, started.clone(), published_all.clone());
-            readers.push(tokio::spawn(reading));
+            readers.push(runtime.spawn(reading));
         }
         let nodes = cluster.nodes();
         let tally = Arc::new(Tally::new(self.spans, load.window));

@@ -1,7 +1,9 @@
 //! Reads a row's stream in the last region: when each event came, and that each came once.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -66,6 +68,21 @@ impl Seen {
         }
         Ok(self.events == total)
     }
+}
+
+/// Where readers run. Many have a runtime of their own, as they would be programs of their own: in the publisher's, its acknowledgements would
+/// queue behind all of them, and that would count as the server's time.
+///
+/// # Errors
+/// There are no threads for it.
+pub fn runtime_for(many: bool) -> Result<Handle, BenchError> {
+    static APART: LazyLock<std::io::Result<Runtime>> = LazyLock::new(Runtime::new);
+    if !many {
+        return Ok(Handle::current());
+    }
+    let apart =
+        APART.as_ref().map_err(|error| BenchError::wrong(format!("no threads for readers: {error}")))?;
+    Ok(apart.handle().clone())
 }
 
 /// Reads until all that were published are there. `total` is given when all is published.

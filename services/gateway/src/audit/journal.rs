@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::audit::changes::Ended;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
-use crate::publish::batch::{Awaited, BatchMemory, batch_error};
+use crate::publish::batch::{Awaited, batch_error};
 
 /// How long a region may take to store a record that a change waits for: about an election.
 const STORED_WITHIN: Duration = Duration::from_secs(3);
@@ -150,7 +150,7 @@ impl Gateway {
             }
             let batch = batch.build().map_err(batch_error)?;
             let awaited = Awaited { regions: 1, deadline: Instant::now() + within };
-            let batch = self.check_batch(&row, Partition(0), batch, awaited, BatchMemory::default(), None)?;
+            let batch = self.check_batch(&row, Partition(0), batch, awaited)?;
             self.finish_publish(self.queue_in_time(batch).await?).await.map(drop)
         })
     }

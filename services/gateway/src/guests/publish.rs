@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::guest::Guest;
-use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch};
+use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
 use crate::transport::byte_budget::BytePermit;
 use crate::transport::call_limits::BATCH_OVERHEAD;
 
@@ -48,7 +48,7 @@ impl Guest {
         let batch = Bytes::copy_from_slice(&batch);
         let awaited = Awaited { regions: gateway.regions_wanted(None, &row)?, deadline };
         let memory = BatchMemory::new(message, BytePermit::default());
-        let checked = gateway.check_publish_in_transaction(&row, partition, batch, awaited, memory)?;
+        let checked = gateway.check_publish(&row, partition, batch, awaited, memory, Sender::Guest)?;
         let queued = gateway.queue_in_time(CheckedBatch { begun, ..checked }).await?;
         drop(turn);
         let published = gateway.finish_publish(queued).await?;

@@ -77,6 +77,15 @@ pub(crate) struct Awaited {
     pub deadline: Instant,
 }
 
+/// Whose a batch is.
+#[derive(Clone, Copy)]
+pub(crate) enum Sender {
+    /// A client of the bus, and how the partition was chosen by key.
+    Client(Option<Choice>),
+    /// A client of Kafka: the batch may be part of a transaction.
+    Guest,
+}
+
 /// A valid batch that is not queued yet.
 pub(crate) struct CheckedBatch {
     pub publish: Publish,
@@ -131,7 +140,7 @@ pub(crate) fn deadline(millis: u64) -> Instant {
 }
 
 impl Gateway {
-    /// Validates a client's batch; `held` are its permits, `choice` is how its partition was chosen by key.
+    /// Validates a client's batch; `held` are its permits.
     ///
     /// # Errors
     /// Why it is refused.
@@ -142,31 +151,26 @@ impl Gateway {
         batch: Bytes,
         awaited: Awaited,
         held: BatchMemory,
-        choice: Option<Choice>,
+        sender: Sender,
     ) -> Result<CheckedBatch, ApiError> {
-        self.check_open_to_clients(stream)?;
-        self.check_batch(stream, partition, batch, awaited, held, choice)
-    }
-
-    /// The same for a batch that may be part of a transaction.
-    ///
-    /// # Errors
-    /// Why it is refused.
-    pub(crate) fn check_publish_in_transaction(
-        &self,
-        stream: &StreamRow,
-        partition: Partition,
-        batch: Bytes,
-        awaited: Awaited,
-        held: BatchMemory,
-    ) -> Result<CheckedBatch, ApiError> {
-        self.check_open_to_clients(stream)?;
-        if !self.knows_transactions() && BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional()) {
-            // Its producer got its id at another node a moment ago.
-            return Err(self.not_ready());
+        self.check_ready()?;
+        // Also where nobody is asked who calls.
+        if stream.tenant == TenantId::SYSTEM {
+            let message = format!("the cluster alone publishes to stream {} of its own tenant", stream.name);
+            return Err(ApiError::new(Reason::PermissionDenied, message));
         }
-        let accepted = accept_in_transaction(batch, &Limits::DEFAULT);
-        self.checked(stream, partition, accepted, awaited, held, None)
+        let (accepted, choice) = match sender {
+            Sender::Client(choice) => (accept(batch, &Limits::DEFAULT), choice),
+            Sender::Guest => {
+                let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
+                if is_transactional && !self.knows_transactions() {
+                    // Its producer got its id at another node a moment ago.
+                    return Err(self.not_ready());
+                }
+                (accept_in_transaction(batch, &Limits::DEFAULT), None)
+            }
+        };
+        self.checked(stream, partition, accepted, awaited, held, choice)
     }
 
     /// The same for the marker that ends a transaction.
@@ -191,16 +195,6 @@ impl Gateway {
         self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
     }
 
-    fn check_open_to_clients(&self, stream: &StreamRow) -> Result<(), ApiError> {
-        self.check_ready()?;
-        // Also where nobody is asked who calls.
-        if stream.tenant == TenantId::SYSTEM {
-            let message = format!("the cluster alone publishes to stream {} of its own tenant", stream.name);
-            return Err(ApiError::new(Reason::PermissionDenied, message));
-        }
-        Ok(())
-    }
-
     /// Validates what the node itself publishes, which it may do before it serves clients.
     ///
     /// # Errors
@@ -211,10 +205,9 @@ impl Gateway {
         partition: Partition,
         batch: Bytes,
         awaited: Awaited,
-        held: BatchMemory,
-        choice: Option<Choice>,
     ) -> Result<CheckedBatch, ApiError> {
-        self.checked(stream, partition, accept(batch, &Limits::DEFAULT), awaited, held, choice)
+        let accepted = accept(batch, &Limits::DEFAULT);
+        self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
     }
 
     fn checked(

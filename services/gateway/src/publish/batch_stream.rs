@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::gateway::Gateway;
 use crate::publish::batch::{
-    Awaited, BatchMemory, CheckedBatch, NotQueued, QueuedBatch, deadline, publish_error, queue_full,
+    Awaited, BatchMemory, CheckedBatch, NotQueued, QueuedBatch, Sender, deadline, publish_error, queue_full,
 };
 use crate::publish::pending_answers::{BatchReply, Deadlines, PendingAnswer};
 use crate::transport::byte_budget::BytePermit;
@@ -196,7 +196,7 @@ async fn check(
     let partition = Partition(request.partition);
     let batch = unpinned(request.batch, message.bytes());
     let room = BatchMemory::new(message, BytePermit::default());
-    gateway.check_publish(&row, partition, batch, awaited, room, choice)
+    gateway.check_publish(&row, partition, batch, awaited, room, Sender::Client(choice))
 }
 
 /// Batches stay in memory for readers long after the message's permit was returned. One that is a small part of its

@@ -9,7 +9,7 @@ use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
 use meridian_wire::{ApiError, PUBLISH_EVENTS, PublishCounts, Reason, count_publish, decode, v1};
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{Awaited, BatchMemory, batch_error, deadline};
+use crate::publish::batch::{Awaited, BatchMemory, Sender, batch_error, deadline};
 use crate::publish::idempotent::{Candidates, partition_of};
 use crate::transport::byte_budget::BytePermit;
 use crate::transport::call_limits::{BATCH_OVERHEAD, PUBLISH_BATCHES};
@@ -87,7 +87,7 @@ impl Gateway {
             let started = match encode(events, None) {
                 Ok(batch) => {
                     let room = room_of(&batch, &mut held, &mut decoded);
-                    match self.check_publish(&stream, partition, batch, awaited, room, None) {
+                    match self.check_publish(&stream, partition, batch, awaited, room, Sender::Client(None)) {
                         Ok(checked) => self.queue_in_time(checked).await,
                         Err(error) => Err(error),
                     }

@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch};
+use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
 use crate::region::lane_read::read_with_room;
 
 /// The partition of an event. `keyless` chooses for events that name neither a partition nor a key.
@@ -82,7 +82,8 @@ impl Gateway {
             && !self.grown_streams().may_bring_retries(row, Instant::now())
         {
             let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on: false });
-            let asked = self.check_publish(row, partition, batch.clone(), awaited, room, choice)?;
+            let asked =
+                self.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
             let mut begun = self.queue_in_time(asked).await?;
             match self.outcome(&mut begun).await? {
                 // It may go on with what its producer sent when the key was elsewhere.
@@ -96,7 +97,8 @@ impl Gateway {
                 continue;
             }
             let choice = Some(Choice { among, of, goes_on: false });
-            let asked = self.check_publish(row, partition, batch.clone(), awaited, room, choice)?;
+            let asked =
+                self.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
             match self.look_up(asked).await? {
                 Lookup::Here(published) => return Ok(published),
                 Lookup::Not { is_next, held } => {
@@ -110,7 +112,7 @@ impl Gateway {
             ApiError::new(Reason::InvalidArgument, message)
         })?;
         let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on });
-        let checked = self.check_publish(row, partition, batch, awaited, room, choice)?;
+        let checked = self.check_publish(row, partition, batch, awaited, room, Sender::Client(choice))?;
         self.finish_publish(self.queue_in_time(checked).await?).await.map_err(just_grown)
     }
 

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::desk::Desk;
 use super::events_at::Contents;
-use crate::publish::batch::{Awaited, BatchMemory, batch_error};
+use crate::publish::batch::{Awaited, batch_error};
 use crate::region::lane_read::{LaneBatch, damaged};
 
 /// Dead letters of a batch.
@@ -96,8 +96,7 @@ impl Desk {
         self.until_kept(ticket).await?;
         let awaited = Awaited { regions: 1, deadline: Instant::now() + STORED_WITHIN };
         let gateway = &self.gateway;
-        let checked =
-            gateway.check_batch(&row, Partition(0), encoded, awaited, BatchMemory::default(), None)?;
+        let checked = gateway.check_batch(&row, Partition(0), encoded, awaited)?;
         match gateway.finish_publish(gateway.queue_in_time(checked).await?).await {
             Ok(published) => {
                 let end = end_of(&published)?;

@@ -480,7 +480,7 @@ fn events(pack: Pack) -> impl Iterator<Item = Result<(Partition, BatchEvent), St
     pack.batches().flat_map(|batch| {
         let records = batch.and_then(|batch| {
             let partition = batch.lane.partition;
-            let records = decode(batch.bytes, &Limits::DEFAULT).map_err(|error| error.to_string())?;
+            let records = decode(batch.bytes, &Limits::STORED).map_err(|error| error.to_string())?;
             Ok(records.map(move |record| Ok((partition, record.event))))
         });
         let (records, damage) = match records {

@@ -26,6 +26,9 @@ impl Limits {
         event_headers: 1024,
         events: limits::BATCH_EVENTS,
     };
+
+    /// Those of whatever a stream has stored, for its readers: it may take larger events than others do, or have done so once.
+    pub const STORED: Self = Self { event_bytes: limits::BATCH_BYTES, ..Self::DEFAULT };
 }
 
 impl Default for Limits {

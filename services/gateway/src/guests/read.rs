@@ -373,7 +373,7 @@ impl Gateway {
         };
         let _opened = self.budgets().opened.acquire(BATCH_BYTES as u64).await;
         let find = move || {
-            let mut records = decode(outside_transaction(batch), &Limits::DEFAULT)
+            let mut records = decode(outside_transaction(batch), &Limits::STORED)
                 .map_err(|error| damaged(lane, base, &error))?;
             let found = records.find(|record| record.offset >= at && record.event.timestamp >= since);
             Ok::<_, ApiError>(found.map_or(at, |record| record.offset))

@@ -159,7 +159,7 @@ fn just_grown(error: ApiError) -> ApiError {
 
 /// Whether two batches have the same events, whenever these happened: that may be the time of the try.
 fn are_the_same(one: Bytes, other: Bytes) -> bool {
-    let events = |batch| decode(batch, &Limits::DEFAULT).map(|all| all.map(|record| record.event));
+    let events = |batch| decode(batch, &Limits::STORED).map(|all| all.map(|record| record.event));
     let (Ok(one), Ok(other)) = (events(one), events(other)) else { return false };
     one.map(|event| (event.key, event.value, event.headers))
         .eq(other.map(|event| (event.key, event.value, event.headers)))

@@ -19,7 +19,7 @@ use crate::subscribe::time_filter::TimeFilter;
 
 /// The default limit of gRPC clients.
 const DEFAULT_MESSAGE: u64 = 4 << 20;
-/// Large enough for every event and cursor.
+/// Large enough for every cursor, and every event of a stream that takes no larger ones than usual.
 const LEAST_MESSAGE: u64 = 2 << 20;
 /// What a response has besides its batch, rounded up.
 pub(crate) const ANSWER_OVERHEAD: usize = 96;
@@ -120,7 +120,7 @@ impl DeliveryFormat {
     /// The batch is damaged.
     pub fn parts(self, lane: Lane, batch: LaneBatch, first: Offset) -> Result<Parts, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
-        let mut records = decode(batch.batch, &Limits::DEFAULT)?;
+        let mut records = decode(batch.batch, &Limits::STORED)?;
         let info = *records.info();
         for _ in batch.base.0..first.0 {
             records.next();
@@ -228,10 +228,9 @@ impl Parts {
 
     /// The next smaller batch. Events keep their producer sequences.
     fn batch(&mut self) -> Option<Result<Part, BatchError>> {
-        let first = self.records.peek()?.offset;
+        let Record { offset: first, event } = self.records.next()?;
         let batch_bytes = self.format.message_bytes - ANSWER_OVERHEAD;
-        let mut builder =
-            BatchBuilder::new(Codec::None).with_limits(Limits { batch_bytes, ..Limits::DEFAULT });
+        let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
         if self.left_out.events.is_empty() {
             builder = builder.with_room_for(self.info.uncompressed_bytes.min(batch_bytes));
         }
@@ -241,12 +240,17 @@ impl Parts {
             builder =
                 builder.with_producer(Producer { sequence: producer.sequence.plus(before), ..producer });
         }
+        // An event that no message has room for goes alone: the reader may take it all the same, and else is told its size by gRPC.
+        if let Err(error) = builder.push(&event) {
+            return Some(Err(error));
+        }
+        builder = builder.with_limits(Limits { batch_bytes, ..Limits::STORED });
         while let Some(record) = self.records.peek()
             && !self.left_out.has(record.offset)
         {
             match builder.push(&record.event) {
                 Ok(()) => drop(self.records.next()),
-                Err(error) if error.is_full() && !builder.is_empty() => break,
+                Err(error) if error.is_full() => break,
                 Err(error) => return Some(Err(error)),
             }
         }

@@ -226,6 +226,29 @@ fn what_is_left_out_is_skipped_and_the_rest_stays_in_its_place() {
 }
 
 #[test]
+fn an_event_that_is_larger_than_a_message_comes_alone() {
+    let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
+    for (number, bytes) in [(1, 10), (2, 10), (3, 5 << 20), (4, 10)] {
+        builder.push(&event(number, bytes)).unwrap();
+    }
+    let batch = stamped(builder.build().unwrap(), BASE, EPOCH);
+    let run = LaneBatch { base: BASE, events: 4, hlc: 0, batch, fate: Default::default() };
+    for format in [Format::Unspecified, Format::Events] {
+        let parts = shape(0, format).parts(LANE, run.clone(), BASE).unwrap();
+        let told = parts.map(|part| {
+            let response = part.unwrap().response;
+            let events = match &response {
+                Out::Batch(batch) => decode(batch.batch.clone(), &Limits::STORED).unwrap().count(),
+                Out::Events(events) => events.events.len(),
+                _ => 0,
+            };
+            (events, encoded(&response) >> 20)
+        });
+        assert_eq!(told.collect::<Vec<_>>(), [(2, 0), (1, 5), (1, 0)], "{format:?}");
+    }
+}
+
+#[test]
 fn an_event_of_nothing_costs_something() {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&Event::default()).unwrap();

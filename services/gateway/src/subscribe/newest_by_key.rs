@@ -112,7 +112,7 @@ impl NewestByKey {
     /// # Errors
     /// DAMAGED, or there are too many keys.
     pub fn note(&mut self, lane: Lane, batch: LaneBatch) -> Result<(), ApiError> {
-        let records = decode(batch.batch, &Limits::DEFAULT);
+        let records = decode(batch.batch, &Limits::STORED);
         for record in records.map_err(|error| damaged(lane, batch.base, &error))? {
             if let Some(key) = &record.event.key {
                 self.weigh(key, StoredAt::new(batch.hlc, lane, record.offset))?;

@@ -147,7 +147,7 @@ impl Search {
 
     /// The first event of the time in a batch, from an offset on.
     fn pick(&self, batch: &Bytes, from: Offset) -> Option<Found> {
-        let records = decode(outside_transaction(batch.clone()), &Limits::DEFAULT).ok()?;
+        let records = decode(outside_transaction(batch.clone()), &Limits::STORED).ok()?;
         let mut times = records
             .map(|record| Found { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
         times.find(|found| found.timestamp >= self.time && found.offset >= from)

@@ -188,5 +188,5 @@ fn sampled_events(step: &TakenStep) -> Vec<SampledEvent> {
         Offset(step.base.0.saturating_add(index.into())) >= step.from
             && step.not_before.is_none_or(|first| time >= first)
     };
-    sampled(&step.batch, &Limits::DEFAULT, LINKS, took_part).unwrap_or_default()
+    sampled(&step.batch, &Limits::STORED, LINKS, took_part).unwrap_or_default()
 }

@@ -354,7 +354,7 @@ fn letters_in(
             letters.push((next, None));
             continue;
         }
-        let records = decode(outside_transaction(batch.batch), &Limits::DEFAULT)
+        let records = decode(outside_transaction(batch.batch), &Limits::STORED)
             .map_err(|error| damaged(lane, base, &error))?;
         for (place, Record { event, .. }) in (1..).zip(records) {
             let behind = base.plus(place);

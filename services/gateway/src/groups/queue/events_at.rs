@@ -156,7 +156,7 @@ fn pick(
         if wanted.range(base..batch.next()).next().is_none() || batch.is_hidden() {
             continue;
         }
-        let records = decode(outside_transaction(batch.batch), &Limits::DEFAULT)
+        let records = decode(outside_transaction(batch.batch), &Limits::STORED)
             .map_err(|error| damaged(lane, base, &error))?;
         for (place, record) in (0..).zip(records) {
             let offset = base.plus(place);

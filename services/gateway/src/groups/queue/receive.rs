@@ -19,8 +19,10 @@ use super::events_at::Contents;
 use crate::coordination::coordinator::Cell;
 use crate::coordination::keeper::Ticket;
 
-/// About how much an answer holds: with one event more it is below 4 MiB, which is gRPC's default.
+/// About how much an answer holds.
 const ANSWER_BYTES: usize = 2 << 20;
+/// With its last event it holds no more than this, unless that is its only one: so it is below 4 MiB, which is gRPC's default.
+const MOST_BYTES: usize = 7 << 19;
 /// How long who does not want to wait waits all the same where the stream was not read yet.
 const BEGIN_WITHIN: Duration = Duration::from_secs(1);
 /// When an event is tried again that could not be read.
@@ -148,7 +150,9 @@ impl Desk {
                 }
                 continue;
             };
-            if bytes >= ANSWER_BYTES {
+            if !has_room(bytes, content.bytes()) {
+                // No later one passes it.
+                bytes = ANSWER_BYTES;
                 continue;
             }
             bytes += content.bytes();
@@ -185,5 +189,23 @@ impl Desk {
         })?;
         self.cell.free.notify_one();
         Ok(())
+    }
+}
+
+/// Whether an answer that holds so many bytes takes an event of so many.
+const fn has_room(held: usize, event: usize) -> bool {
+    held == 0 || (held < ANSWER_BYTES && held + event <= MOST_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
+
+    use super::*;
+
+    #[test]
+    fn a_large_event_has_an_answer_to_itself() {
+        assert!(has_room(ANSWER_BYTES - 1, EVENT_BYTES) && !has_room(ANSWER_BYTES, 1));
+        assert!(has_room(0, BATCH_BYTES) && !has_room(1, BATCH_BYTES) && !has_room(BATCH_BYTES, 1));
     }
 }

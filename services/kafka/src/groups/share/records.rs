@@ -4,7 +4,7 @@
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, stamped};
+use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, Limits, stamped};
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::v1;
 
@@ -33,7 +33,7 @@ pub(super) fn batches(mut all: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<Ac
     all.sort_unstable_by_key(|record| record.offset);
     let (mut bytes, mut acquired) = (BytesMut::new(), Vec::new());
     for run in all.chunk_by(|one, next| one.offset + 1 == next.offset && one.tries == next.tries) {
-        let mut batch = BatchBuilder::new(Codec::None);
+        let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
         run.iter().try_for_each(|record| batch.push(&record.event))?;
         let (first, last) = (&run[0], &run[run.len() - 1]);
         let (offset, epoch) = (Offset(first.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
@@ -42,4 +42,19 @@ pub(super) fn batches(mut all: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<Ac
         acquired.push(range.with_delivery_count(first.tries));
     }
     Ok((bytes.freeze(), acquired))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::decode;
+
+    use super::*;
+
+    #[test]
+    fn a_large_event_is_given() {
+        let event = Event { value: Some(vec![7; 5 << 20].into()), ..Event::default() };
+        let (batch, _) = batches(vec![Record { offset: 3, tries: 1, event: event.clone() }], 0).unwrap();
+        let given = decode(batch, &Limits::STORED).unwrap().next().unwrap();
+        assert!(given.offset == Offset(3) && given.event == event);
+    }
 }

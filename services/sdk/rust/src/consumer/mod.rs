@@ -470,7 +470,7 @@ impl Consumer {
             Admit::Nothing => self.used(bytes),
             Admit::From(first) => {
                 let damaged = |fault| ConsumeError::Damaged { lane, offset: base, fault };
-                let mut records = decode(batch.batch.clone(), &Limits::DEFAULT).map_err(damaged)?;
+                let mut records = decode(batch.batch.clone(), &Limits::STORED).map_err(damaged)?;
                 let (events, stored) = (records.info().events, records.clone().next().map(|r| r.offset));
                 if events != batch.events || stored != Some(base) {
                     return Err(ConsumeError::Protocol(format!(

@@ -184,6 +184,6 @@ impl Stream {
 pub(super) fn records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
     let first = Offset(batch.first_wanted);
     // It was validated when it came.
-    let records = decode(batch.batch.clone(), &Limits::DEFAULT).into_iter().flatten();
+    let records = decode(batch.batch.clone(), &Limits::STORED).into_iter().flatten();
     records.filter(move |record| record.offset >= first)
 }

@@ -68,9 +68,9 @@ impl<W: Waiters> Core<W> {
         self.partitions.truncate(count);
         self.sticky %= count;
         for (index, TakenBack { batch, keyed, waiters }) in all {
-            let events = match decode(batch, &Limits::DEFAULT) {
+            let events = match decode(batch, &Limits::STORED) {
                 Ok(events) => events,
-                // It was built here under the same limits.
+                // It was built here within these limits.
                 Err(error) => unreachable!("valid a moment ago: {error}"),
             };
             let mut tickets = Vec::with_capacity(events.len());

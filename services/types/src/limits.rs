@@ -1,7 +1,13 @@
 //! The limits of the interface, each with an error that names it.
 
-/// The largest event: key, value and headers together, in bytes.
+use std::collections::BTreeMap;
+
+/// The largest event: key, value and headers together, in bytes. A stream may take larger ones: [`event_bytes`].
 pub const EVENT_BYTES: usize = 1024 * 1024;
+/// The largest event of any stream: with the lengths of its headers it still fits a batch that is not compressed.
+pub const LARGE_EVENT_BYTES: usize = BATCH_BYTES - 16 * 1024;
+/// The label of a stream that is its topic's `max.message.bytes`.
+pub const MESSAGE_BYTES_LABEL: &str = "kafka.max.message.bytes";
 /// The largest batch as it is sent, and the cap on what it may decompress to, in bytes.
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
 /// The most partitions that a stream may have.
@@ -18,3 +24,14 @@ pub const SHARDS: u16 = 1024;
 pub const DEFAULT_SHARDS: u16 = 16;
 /// The most lanes in a cursor: partitions times origins, with room for incarnations.
 pub const CURSOR_LANES: usize = 64 * 1024;
+
+/// The `max.message.bytes` of a stream with these labels, as far as a batch can have so many. None: it has none.
+pub fn message_bytes(labels: &BTreeMap<String, String>) -> Option<usize> {
+    let bytes: usize = labels.get(MESSAGE_BYTES_LABEL)?.parse().ok()?;
+    Some(bytes.min(BATCH_BYTES))
+}
+
+/// The largest event that a stream with these labels takes, in bytes.
+pub fn event_bytes(labels: &BTreeMap<String, String>) -> usize {
+    message_bytes(labels).map_or(EVENT_BYTES, |bytes| bytes.clamp(EVENT_BYTES, LARGE_EVENT_BYTES))
+}

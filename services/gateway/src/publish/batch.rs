@@ -159,15 +159,16 @@ impl Gateway {
             let message = format!("the cluster alone publishes to stream {} of its own tenant", stream.name);
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
+        let limits = self.limits_of(stream, sender);
         let (accepted, choice) = match sender {
-            Sender::Client(choice) => (accept(batch, &Limits::DEFAULT), choice),
+            Sender::Client(choice) => (accept(batch, &limits), choice),
             Sender::Guest => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.knows_transactions() {
                     // Its producer got its id at another node a moment ago.
                     return Err(self.not_ready());
                 }
-                (accept_in_transaction(batch, &Limits::DEFAULT), None)
+                (accept_in_transaction(batch, &limits), None)
             }
         };
         self.checked(stream, partition, accepted, awaited, held, choice)

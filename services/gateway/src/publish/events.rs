@@ -65,12 +65,12 @@ impl Gateway {
         }
         self.grown_streams().until_all_know(&stream, self.catalog(), self.region()).await;
         let awaited = Awaited { regions, deadline: deadline(request.deadline_ms) };
-        let now = self.clock().now();
+        let (now, limits) = (self.clock().now(), self.limits_of(&stream, Sender::Client(None)));
         if let Some(producer) = request.producer.as_ref().map(producer_of).transpose()? {
             // Keyless events go by producer id, so that retries find their originals.
             let candidates = Candidates::new(&stream, &request.events, producer.id.0 as u32);
             let events = request.events.into_iter().map(|event| event_of(event, now)).collect();
-            let batch = encode(events, Some(producer))?;
+            let batch = encode(events, Some(producer), limits)?;
             let room = room_of(&batch, &mut held, &mut decoded);
             drop(held);
             let published = self.publish_once(&stream, candidates, batch, awaited, room).await;
@@ -84,7 +84,7 @@ impl Gateway {
         for (partition, events) in by_partition {
             let (places, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
             results.resize(results.len() + places.len(), None);
-            let started = match encode(events, None) {
+            let started = match encode(events, None, limits) {
                 Ok(batch) => {
                     let room = room_of(&batch, &mut held, &mut decoded);
                     match self.check_publish(&stream, partition, batch, awaited, room, Sender::Client(None)) {
@@ -146,9 +146,9 @@ fn room_of(batch: &[u8], held: &mut BytePermit, decoded: &mut BytePermit) -> Bat
     BatchMemory::new(message, decoded.split(missing))
 }
 
-fn encode(events: Vec<Event>, producer: Option<Producer>) -> Result<bytes::Bytes, ApiError> {
+fn encode(events: Vec<Event>, producer: Option<Producer>, limits: Limits) -> Result<bytes::Bytes, ApiError> {
     let room = events.iter().map(|event| event.bytes() + EVENT_OVERHEAD).sum();
-    let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::DEFAULT).with_room_for(room);
+    let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_room_for(room);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
     }

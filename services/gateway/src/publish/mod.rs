@@ -8,5 +8,6 @@ pub(crate) mod batch_stream;
 pub(crate) mod durability;
 pub(crate) mod events;
 pub(crate) mod idempotent;
+pub(crate) mod limits;
 pub(crate) mod pending_answers;
 pub(crate) mod sent_batch;

@@ -1,7 +1,7 @@
 //! The settings of a stream, as somebody asks for them. Pure.
 
 use meridian_metadata::catalog::{Catalog, StreamSettings};
-use meridian_types::limits::PARTITIONS;
+use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS, message_bytes};
 use meridian_types::{RegionName, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -56,6 +56,13 @@ fn checked(
             listed(regions)
         );
         return Err(refused(message));
+    }
+    if let Some(value) = settings.labels.get(MESSAGE_BYTES_LABEL)
+        && message_bytes(&settings.labels).is_none()
+    {
+        return Err(refused(format!(
+            "label {MESSAGE_BYTES_LABEL} is {value:?}: write a number of bytes, as 5242880 for 5 MiB"
+        )));
     }
     Ok(settings.try_into()?)
 }
@@ -117,5 +124,15 @@ mod tests {
         let most = |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
         assert_eq!(checked(Some(most(1)), &[&eu]).unwrap().min_regions, 1);
         assert!(checked(Some(most(2)), &[&eu]).unwrap_err().message.contains("there are regions: eu"));
+    }
+
+    #[test]
+    fn the_size_of_events_is_a_number_of_bytes() {
+        let with = |value: &str| {
+            let labels = [(MESSAGE_BYTES_LABEL.to_owned(), value.to_owned())].into();
+            checked(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
+        };
+        assert!(with("10485760").is_ok());
+        assert!(with("5MiB").unwrap_err().message.contains("5242880 for 5 MiB"));
     }
 }

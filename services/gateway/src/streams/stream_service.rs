@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_access::Resource;
-use meridian_metadata::catalog::{Change, CreateStream, NodeRow, Outcome, StreamSettings, UpdateStream};
+use meridian_metadata::catalog::{
+    Change, CreateStream, LARGE_EVENTS, NodeRow, Outcome, StreamSettings, UpdateStream,
+};
+use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -43,6 +46,9 @@ impl Streams {
         let settings = settings_of(asked, &self.0.catalog().state())?;
         if settings.level() > 1 {
             self.0.raise_feature_level(settings.level()).await?;
+        }
+        if event_bytes(&settings.labels) > EVENT_BYTES {
+            self.0.raise_feature_level(LARGE_EVENTS).await?;
         }
         Ok(settings)
     }

@@ -229,3 +229,36 @@ func TestRefusals(t *testing.T) {
 	_, err = connect(t, "us", kgo.ProducerBatchMaxBytes(4<<20), kgo.ProducerBatchCompression(kgo.NoCompression())).ProduceSync(ctx, long).First()
 	refused(t, err, kerr.MessageTooLarge)
 }
+
+// A topic takes events as large as its max.message.bytes, and the other region gives them to all its readers.
+func TestLargeEvents(t *testing.T) {
+	ctx := limited(t)
+	producer := connect(t, "us", kgo.ProducerBatchMaxBytes(8<<20), kgo.ProducerBatchCompression(kgo.NoCompression()))
+	topicOf := func(most string) string {
+		topic := t.Name() + "-" + most
+		if _, err := kadm.NewClient(producer).CreateTopic(ctx, 1, -1, map[string]*string{"max.message.bytes": &most}, topic); err != nil {
+			t.Fatal(err)
+		}
+		return topic
+	}
+	// It is JSON, which `meridian consume` prints as it is.
+	value := []byte(`"` + strings.Repeat("x", 5<<20) + `"`)
+	topic := topicOf("10485760")
+	produce(ctx, t, producer, &kgo.Record{Topic: topic, Value: value})
+
+	untilThere(ctx, t, connect(t, "eu"), "us."+topic)
+	if came := read(ctx, t, reader(t, "eu", "us."+topic, kgo.ReadCommitted()), 1)[0].Value; !bytes.Equal(came, value) {
+		t.Errorf("other bytes came in eu: %d of them", len(came))
+	}
+	printed := meridian(t, "consume", topic, "--region", "eu", "--from", "start", "--limit", "1")
+	if !strings.Contains(printed, string(value)) {
+		t.Errorf("meridian consume prints %d bytes: %.200s", len(printed), printed)
+	}
+
+	for most, over := range map[string]int{"1000": 1000, "3000000": 3_000_000} {
+		topic := topicOf(most)
+		produce(ctx, t, producer, &kgo.Record{Topic: topic, Value: value[:over-100]})
+		_, err := producer.ProduceSync(ctx, &kgo.Record{Topic: topic, Value: value[:over]}).First()
+		refused(t, err, kerr.MessageTooLarge)
+	}
+}

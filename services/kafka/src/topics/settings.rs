@@ -1,6 +1,7 @@
 //! A topic's configuration as Kafka has it, and a stream's settings. Pure.
 //!
-//! How long events are kept is a setting of both. What tells Kafka's brokers how to store a topic changes nothing here: it is kept among the
+//! How long events are kept is a setting of both, and the bus heeds the label of `max.message.bytes`.
+//! What tells Kafka's brokers how to store a topic changes nothing here: it is kept among the
 //! stream's labels, as `kafka.segment.bytes`, so that whoever has set it finds it again. What would promise something that the bus does not do is
 //! refused. `cleanup.policy=compact` keeps every event, which is more than Kafka would.
 
@@ -85,7 +86,12 @@ const KNOWN: &[Known] = &[
     noted("local.retention.bytes", Kind::Long),
     noted("local.retention.ms", Kind::Long),
     noted("max.compaction.lag.ms", Kind::Long),
-    known(LARGEST, Kind::Int, Some("8388608"), "The largest batch. An event has at most 1 MiB."),
+    known(
+        LARGEST,
+        Kind::Int,
+        Some("8388608"),
+        "The largest batch, and 8 MiB at most. An event has at most 1 MiB, unless this is set to more.",
+    ),
     noted("message.downconversion.enable", Kind::Flag),
     noted("message.format.version", Kind::Text),
     noted("message.timestamp.after.max.ms", Kind::Long),
@@ -150,9 +156,7 @@ fn check(name: &str, value: &str) -> Result<(), String> {
             refused("there are delete and compact")
         }
         TIMES if value != "CreateTime" => refused("events keep the time that their publisher gave them"),
-        LARGEST if number > BATCH_BYTES as i64 => {
-            refused("a batch has at most 8388608 bytes, and an event 1 MiB")
-        }
+        LARGEST if number < 0 => refused("write a number of bytes"),
         SYNC if !(1..=SYNCED as i64).contains(&number) => refused(
             "an event is acknowledged once a majority of its copies is on disk; for copies in other regions set min_regions on the stream",
         ),
@@ -306,12 +310,7 @@ pub(super) fn of_nodes(copies: usize, creates_topics: bool) -> Vec<Told> {
         ),
         ("log.retention.bytes", Kind::Long, text("-1"), "See retention.bytes of topics."),
         ("log.retention.ms", Kind::Long, text("-1"), "See retention.ms of topics."),
-        (
-            "message.max.bytes",
-            Kind::Int,
-            BATCH_BYTES.to_string(),
-            "The largest batch. An event has at most 1 MiB.",
-        ),
+        ("message.max.bytes", Kind::Int, BATCH_BYTES.to_string(), "See max.message.bytes of topics."),
         (SYNC, Kind::Int, majority(copies), "See min.insync.replicas of topics."),
         ("num.partitions", Kind::Int, PARTITIONS.to_string(), "Of topics that are created without a number."),
     ];
@@ -395,13 +394,22 @@ mod tests {
             ("cleanup.policy", "drop", "delete and compact"),
             ("cleanup.policy", "", "delete and compact"),
             ("message.timestamp.type", "LogAppendTime", "their publisher"),
-            ("max.message.bytes", "8388609", "at most 8388608"),
+            ("max.message.bytes", "-1", "a number of bytes"),
             ("min.insync.replicas", "3", "a majority"),
         ] {
             let refused = written(&[(name, value)]).unwrap_err();
             assert!(refused.contains(why), "{refused}");
         }
-        assert!(written(&[("max.message.bytes", "8388608"), ("min.insync.replicas", "2")]).is_ok());
+        assert!(written(&[("min.insync.replicas", "2")]).is_ok());
+    }
+
+    #[test]
+    fn the_bus_finds_the_largest_batch_and_tools_what_they_have_set() {
+        for (set, holds) in [("1000", 1000), ("10485760", BATCH_BYTES)] {
+            let settings = written(&[(LARGEST, set)]).unwrap();
+            assert_eq!(meridian_types::limits::message_bytes(&settings.labels), Some(holds));
+            assert_eq!(read(&settings)[LARGEST], set);
+        }
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub use state::Catalog;
 
 /// The highest feature level that this build knows. A new command, or a new field that changes what one does, takes the
 /// next level and is refused below it.
-pub const MAX_FEATURE_LEVEL: u32 = 10;
+pub const MAX_FEATURE_LEVEL: u32 = 11;
 
 /// From this feature level on nodes are added to a founded cluster and removed from it.
 pub const NODES_CHANGE: u32 = 2;
@@ -74,6 +74,10 @@ pub const SCRAM: u32 = 9;
 
 /// From this feature level on lanes have batches of transactions, and their markers.
 pub const TRANSACTIONS: u32 = 10;
+
+/// From this feature level on a stream takes events above 1 MiB, if a label says so. Publishes look at the level, and commands do not: the
+/// catalog has taken any label before, and must go on to judge those commands as it did.
+pub const LARGE_EVENTS: u32 = 11;
 
 /// A cluster that is founded at this feature level or a later one has ids of streams that most others do not have.
 pub const STREAM_IDS_DIFFER: u32 = 7;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::layout::{ATTRIBUTES, CRC, LAST_OFFSET_DELTA, RECORDS_COUNT};
 use meridian_batch::{BatchBuilder, Codec, Limits};
-use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, PARTITIONS};
+use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::{Cursor, StreamId};
 use meridian_wire::Reason::{self, *};
 use meridian_wire::v1;
@@ -141,6 +141,21 @@ async fn partitions_that_cannot_be() {
         assert_reason(node.publish(publish_of(STREAM, vec![event])).await, NoSuchPartition, "publish");
     }
     assert_unchanged(&node, "a partition that is not there").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_takes_events_up_to_its_own_limit() {
+    const MOST: usize = 3 << 20;
+    let node = TestNode::start().await;
+    let labels = [(MESSAGE_BYTES_LABEL.to_owned(), MOST.to_string())].into();
+    let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
+    let create = v1::CreateStreamRequest { stream: Some(named(STREAM)), settings, timeout_ms: 0 };
+    node.streams().create_stream(create).await.unwrap();
+    let of = |bytes: usize| publish_of(STREAM, vec![value_event(&"x".repeat(bytes))]);
+    node.publish(of(MOST)).await.unwrap();
+    let error = assert_reason(node.publish(of(MOST + 1)).await, EventTooLarge, "publish");
+    assert!(error.message.contains("3145728"), "{error}");
+    assert_eq!(node.end(STREAM, 0).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,75 @@
+//! What a stream takes of a client, by its `max.message.bytes`. For a stream without one nothing is parsed or allocated.
+
+use std::collections::BTreeMap;
+
+use meridian_batch::Limits;
+use meridian_metadata::catalog::{LARGE_EVENTS, StreamRow};
+use meridian_types::limits::{event_bytes, message_bytes};
+
+use crate::gateway::Gateway;
+use crate::publish::batch::Sender;
+
+impl Gateway {
+    /// What a batch for this stream may hold.
+    pub(crate) fn limits_of(&self, stream: &StreamRow, sender: Sender) -> Limits {
+        by_labels(&stream.settings.labels, sender, || self.catalog().state().feature_level())
+    }
+}
+
+fn by_labels(labels: &BTreeMap<String, String>, sender: Sender, level: impl FnOnce() -> u32) -> Limits {
+    let mut limits = Limits::DEFAULT;
+    let Some(message_bytes) = message_bytes(labels) else { return limits };
+    // Nodes of earlier releases would take a larger event for damage.
+    if level() >= LARGE_EVENTS {
+        limits.event_bytes = event_bytes(labels);
+    }
+    // Only Kafka's clients fit their batches to it. Those of the others, and of a restore, are as large as they come.
+    if matches!(sender, Sender::Guest) {
+        limits.batch_bytes = message_bytes;
+    }
+    limits
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::{BatchBuilder, Codec, Event, Header, accept};
+    use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
+
+    use super::*;
+
+    fn limits(set: &str, sender: Sender, level: u32) -> Limits {
+        by_labels(&[(MESSAGE_BYTES_LABEL.to_owned(), set.to_owned())].into(), sender, || level)
+    }
+
+    #[test]
+    fn a_stream_takes_what_its_setting_says_within_what_a_batch_can_have() {
+        for (set, event_bytes, batch_bytes) in [
+            ("1000", EVENT_BYTES, 1000),
+            ("3000000", 3_000_000, 3_000_000),
+            ("10485760", LARGE_EVENT_BYTES, BATCH_BYTES),
+            ("many", EVENT_BYTES, BATCH_BYTES),
+        ] {
+            let wanted = Limits { event_bytes, ..Limits::DEFAULT };
+            assert_eq!(limits(set, Sender::Client(None), LARGE_EVENTS), wanted);
+            assert_eq!(limits(set, Sender::Guest, LARGE_EVENTS), Limits { batch_bytes, ..wanted });
+        }
+        assert_eq!(by_labels(&BTreeMap::new(), Sender::Guest, || LARGE_EVENTS), Limits::DEFAULT);
+    }
+
+    #[test]
+    fn no_large_event_is_taken_that_some_node_could_not_read() {
+        assert_eq!(limits("10485760", Sender::Guest, LARGE_EVENTS - 1), Limits::DEFAULT);
+    }
+
+    #[test]
+    fn the_largest_event_fits_a_batch_with_all_the_headers_that_it_may_have() {
+        let limits = limits("10485760", Sender::Guest, LARGE_EVENTS);
+        let half = limits.event_bytes / limits.event_headers / 2;
+        let header = Header { key: "k".repeat(half), value: Some(vec![0; half].into()) };
+        let event = Event { headers: vec![header; limits.event_headers], ..Event::default() };
+        assert_eq!(event.bytes(), LARGE_EVENT_BYTES);
+        let mut builder = BatchBuilder::new(Codec::None).with_limits(limits);
+        builder.push(&event).unwrap();
+        assert_eq!(accept(builder.build().unwrap(), &limits).unwrap().1.events, 1);
+    }
+}

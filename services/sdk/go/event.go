@@ -2,6 +2,7 @@ package meridian
 
 import (
 	"fmt"
+	"strconv"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -10,8 +11,10 @@ import (
 )
 
 const (
-	// The largest event: key, value and headers together.
-	eventBytes = 1 << 20
+	// The largest event: key, value and headers together. A stream's label may allow more, up to what fits a batch.
+	eventBytes      = 1 << 20
+	largeEventBytes = batchBytes - 16<<10
+	eventBytesLabel = "kafka.max.message.bytes"
 	// The most headers of an event, and the latest time, in milliseconds since 1970.
 	mostHeaders = 1024
 	latestTime  = 1<<48 - 1
@@ -44,11 +47,20 @@ func (e *Event) bytes() int {
 	return sum
 }
 
-func (e *Event) check() *Error {
-	if bytes := e.bytes(); bytes > eventBytes {
+// eventBytesOf is the largest event that a stream with these labels takes.
+func eventBytesOf(labels map[string]string) int {
+	bytes, err := strconv.ParseUint(labels[eventBytesLabel], 10, 64)
+	if err != nil {
+		return eventBytes
+	}
+	return int(min(max(bytes, eventBytes), largeEventBytes))
+}
+
+func (e *Event) check(most int) *Error {
+	if bytes := e.bytes(); bytes > most {
 		return &Error{
 			Reason:  ReasonEventTooLarge,
-			Message: fmt.Sprintf("an event of %d bytes; at most %d are taken", bytes, eventBytes),
+			Message: fmt.Sprintf("an event of %d bytes; at most %d are taken", bytes, most),
 			Advice:  advice[ReasonEventTooLarge],
 			Code:    codes.InvalidArgument,
 		}

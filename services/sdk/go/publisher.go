@@ -62,6 +62,8 @@ type Publisher struct {
 	ctx     context.Context
 	stop    context.CancelFunc
 	ended   chan struct{}
+	// The largest event that the stream took when the publisher began.
+	largest int
 	// A region of which no node answers for so long is left for another one, where the settings name several.
 	patience time.Duration
 	// For so long at least a node is not believed that refuses a sequence.
@@ -140,6 +142,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		memory:   semaphore.NewWeighted(int64(options.MemoryBytes)),
 		ended:    make(chan struct{}),
 		news:     make(chan struct{}, 1),
+		largest:  eventBytesOf(row.GetStream().GetSettings().GetLabels()),
 		patience: regionPatience,
 		doubtFor: doubtFor,
 		streamID: row.GetStream().GetId(),
@@ -155,7 +158,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 // Send takes an event, once there is room for it, and gives what will be its acknowledgement. Events that one goroutine sends one after
 // the other keep their order within a partition. The event's bytes are the caller's again when it returns.
 func (p *Publisher) Send(ctx context.Context, event Event) (Delivery, error) {
-	if err := event.check(); err != nil {
+	if err := event.check(p.largest); err != nil {
 		return Delivery{}, &PublishError{Err: err}
 	}
 	cost := costOf(&event)
@@ -191,7 +194,8 @@ func (p *Publisher) Unacknowledged() int64 {
 	return p.open
 }
 
-func costOf(event *Event) int64 { return int64(event.bytes() + eventOverhead) }
+// costOf a large event is less than it has: it must not wait for room that cannot be.
+func costOf(event *Event) int64 { return int64(min(event.bytes()+eventOverhead, leastMemory)) }
 
 // tell wakes whoever sends.
 func (p *Publisher) tell() {

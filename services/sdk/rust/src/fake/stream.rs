@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 use meridian_batch::{BatchView, Limits, Record, decode, stamped, validate};
+use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{
     Cursor, Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, ProducerId, RegionId, StreamId,
 };
@@ -111,7 +112,9 @@ impl Stream {
         request: &v1::PublishBatchesRequest,
         hlc: Hlc,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let info = validate(&request.batch, &Limits::DEFAULT)
+        let event_bytes =
+            self.row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
+        let info = validate(&request.batch, &Limits { event_bytes, ..Limits::DEFAULT })
             .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
         let (lane, partitions) = (self.lane(request.partition), self.partitions());
         let log = self.logs.get_mut(request.partition as usize).ok_or_else(|| {

@@ -56,6 +56,8 @@ pub(crate) struct Settings {
     pub(crate) partitions: u32,
     pub(crate) codec: Codec,
     pub(crate) batch_bytes: usize,
+    /// The largest event that the stream took when the publisher began.
+    pub(crate) event_bytes: usize,
     pub(crate) progress_timeout: Duration,
     pub(crate) answer_timeout: Duration,
     pub(crate) session_idle: Duration,
@@ -164,7 +166,7 @@ pub(crate) struct Core<W> {
 impl<W: Waiters> Core<W> {
     pub(crate) fn new(settings: Settings, now: Instant, rng: StdRng) -> Self {
         let partitions = (0..settings.partitions)
-            .map(|_| Partition::new(settings.codec, settings.batch_bytes, now))
+            .map(|_| Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now))
             .collect();
         Self {
             spare: Spare::new(settings.batch_bytes),

@@ -39,6 +39,7 @@ fn settings(partitions: u32, batch_bytes: usize) -> Settings {
         partitions,
         codec: Codec::None,
         batch_bytes,
+        event_bytes: meridian_types::limits::EVENT_BYTES,
         progress_timeout: Duration::from_secs(120),
         answer_timeout: Duration::from_secs(40),
         session_idle: Duration::from_secs(1800),
@@ -450,6 +451,21 @@ fn what_breaks_a_limit_is_refused_alone() {
     assert!(!bench.core.can_send(bench.now, NODE), "nothing is to be sent");
     let number = bench.push();
     assert_eq!(content(&bench.send()[0]).2, [number]);
+}
+
+#[test]
+fn events_may_be_as_large_as_the_stream_takes_them() {
+    let mut bench = Bench::ready();
+    let settings = Settings { event_bytes: 5 << 20, ..settings(1, 1) };
+    bench.core = Core::new(settings, bench.now, StdRng::seed_from_u64(1));
+    bench.session();
+    bench.core.on_connected(bench.now, NODE);
+    let of = |bytes: usize| Event { value: Some(Bytes::from(vec![0; bytes])), ..Event::default() };
+    let refused = bench.core.push(bench.now, &of((5 << 20) + 1), None, 0);
+    assert!(matches!(refused, Err(PublishError::Event(_))), "{refused:?}");
+    bench.core.push(bench.now, &of(5 << 20), None, 1).unwrap();
+    let sent = decode(bench.send()[0].batch.clone(), &Limits::STORED).unwrap();
+    assert_eq!(sent.map(|record| record.event.bytes()).collect::<Vec<_>>(), [5 << 20]);
 }
 
 /// With a second node, connected too.

@@ -41,7 +41,7 @@ use crate::{PublisherOptions, SdkError};
 
 /// What an event costs besides its bytes: its delivery, who waits for it, and its part of a batch's header.
 const EVENT_OVERHEAD: usize = 128;
-/// The largest event must fit, with room for the batch that carries it.
+/// An event of 1 MiB must fit, with room for the batch that carries it.
 const LEAST_MEMORY: usize = 4 * 1024 * 1024;
 
 /// Publishes to one stream, idempotently: an event is stored once, whatever connections and nodes do, and events of
@@ -110,6 +110,7 @@ impl Publisher {
             partitions,
             codec: options.codec,
             batch_bytes: options.batch_bytes,
+            event_bytes: found.event_bytes,
             progress_timeout: options.progress_timeout,
             answer_timeout: options.answer_timeout,
             session_idle: options.session_idle,
@@ -292,8 +293,8 @@ impl Shared {
     }
 }
 
-/// What an event takes of the publisher's memory. Over the limit of an event the core refuses it; until then it must not
-/// wait for room that cannot be.
+/// What an event takes of the publisher's memory. A large one counts for less than it has: it must not wait for room that
+/// cannot be.
 fn cost(bytes: usize) -> u32 {
     (bytes + EVENT_OVERHEAD).min(LEAST_MEMORY) as u32
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Producer, Sequence};
+use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Limits, Producer, Sequence};
 use meridian_types::{ProducerEpoch, ProducerId};
 
 use super::error::{PublishError, Stored};
@@ -108,6 +108,7 @@ pub(super) struct Dropped<W> {
 pub(super) struct Partition<W> {
     codec: Codec,
     batch_bytes: usize,
+    event_bytes: usize,
     session: Option<Session>,
     /// The last session that was in use here.
     generation: u64,
@@ -137,10 +138,11 @@ pub(super) struct Partition<W> {
 }
 
 impl<W: Waiters> Partition<W> {
-    pub(super) fn new(codec: Codec, batch_bytes: usize, now: Instant) -> Self {
+    pub(super) fn new(codec: Codec, batch_bytes: usize, event_bytes: usize, now: Instant) -> Self {
         Self {
             codec,
             batch_bytes,
+            event_bytes,
             session: None,
             generation: 0,
             next: Sequence::ZERO,
@@ -179,9 +181,10 @@ impl<W: Waiters> Partition<W> {
         if self.would_overflow(event) {
             self.close();
         }
+        let limits = Limits { event_bytes: self.event_bytes, ..Limits::DEFAULT };
         loop {
             let open = self.open.get_or_insert_with(|| Pending {
-                builder: BatchBuilder::new(self.codec),
+                builder: BatchBuilder::new(self.codec).with_limits(limits),
                 keyed: Keyed::default(),
                 waiters: W::default(),
             });

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_types::StreamId;
+use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_wire::v1;
 
 use super::{PublishError, Publisher};
@@ -97,13 +98,15 @@ pub(super) struct Found {
     region: usize,
     pub(super) stream: StreamId,
     pub(super) partitions: u32,
+    pub(super) event_bytes: usize,
 }
 
 impl Found {
     /// In the region of this place among all.
     pub(super) fn new(region: usize, row: &v1::Stream) -> Self {
         let partitions = row.settings.as_ref().map_or(0, |settings| settings.partitions);
-        Self { region, stream: StreamId(row.id), partitions }
+        let event_bytes = row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
+        Self { region, stream: StreamId(row.id), partitions, event_bytes }
     }
 }
 

@@ -40,7 +40,8 @@ impl<W: Waiters> Core<W> {
     }
 
     pub(super) fn add_partitions(&mut self, now: Instant, count: u32) {
-        let new = || Partition::new(self.settings.codec, self.settings.batch_bytes, now);
+        let settings = &self.settings;
+        let new = || Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now);
         let count = self.partitions.len().max(count as usize);
         self.partitions.resize_with(count, new);
     }

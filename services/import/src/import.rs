@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kafka_protocol::messages::BrokerId;
+use meridian_types::limits::event_bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -292,7 +293,9 @@ async fn take(planner: &Planner, plan: &TopicPlan, before: Option<&Taken>) -> Re
     let latest = shared.client.latest(&plan.stream).await?;
     let mut copies = before.map(|taken| taken.copies.clone()).unwrap_or_default();
     let opened = places(&plan.topic).take(plan.partitions as usize).skip(copies.len());
-    let opened = opened.map(|place| PartitionCopy::open(shared, (place, source.id), (&plan.stream, &latest)));
+    let most = event_bytes(&plan.settings.labels);
+    let opened =
+        opened.map(|place| PartitionCopy::open(shared, (place, source.id), (&plan.stream, &latest), most));
     let opened: Copies = stream::iter(opened).buffered(AT_ONCE).try_collect().await?;
     copies.extend(opened);
     Ok(Taken { source, copies })

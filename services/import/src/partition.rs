@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::BrokerId;
 use meridian_batch::reissue;
 use meridian_sdk::{Client, Latest, Reason, SdkError};
-use meridian_types::limits::EVENT_BYTES;
+use meridian_types::limits::{LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -53,6 +53,8 @@ pub(crate) struct PartitionCopy {
     pub topic_id: Uuid,
     pub stream: String,
     pub lane: Lane,
+    /// The largest event that the stream takes.
+    event_bytes: usize,
     state: Mutex<State>,
     /// Held while something is stored: a partition's old leader and its new one may both have answered. True once a batch of this run was stored.
     turn: tokio::sync::Mutex<bool>,
@@ -75,12 +77,21 @@ impl PartitionCopy {
         shared: &Arc<Shared>,
         (place, topic_id): (Place, Uuid),
         (stream, latest): (&str, &Latest),
+        event_bytes: usize,
     ) -> Result<Arc<Self>, ImportError> {
         let lane =
             Lane { stream: latest.cursor.stream, partition: place.partition, origin: latest.confirmed };
         let (shared, stream) = (Arc::clone(shared), stream.to_owned());
-        let copy =
-            Self { shared, place, topic_id, stream, lane, state: Mutex::default(), turn: false.into() };
+        let copy = Self {
+            shared,
+            place,
+            topic_id,
+            stream,
+            lane,
+            event_bytes,
+            state: Mutex::default(),
+            turn: false.into(),
+        };
         copy.look(latest).await?;
         Ok(Arc::new(copy))
     }
@@ -146,7 +157,7 @@ impl PartitionCopy {
         fetched: Fetched,
         has_stored: &mut bool,
     ) -> Result<(), ImportError> {
-        let sifted = sift(fetched, from, self.shared.skips.too_large);
+        let sifted = sift(fetched, from, self.event_bytes, self.shared.skips.too_large);
         for offset in &sifted.left_out {
             self.shared
                 .remark(format!("left out, as it is too large: offset {} in {}", offset.0, self.place));
@@ -286,11 +297,20 @@ impl PartitionCopy {
     fn explain(&self, obstacle: &Obstacle, at: KafkaOffset) -> ImportError {
         let at = format!("offset {} in {}", at.0, self.place);
         match obstacle {
-            Obstacle::TooLarge { bytes, headers } => ImportError::Input(format!(
-                "the event at {at} has {bytes} bytes and {headers} headers, and the bus takes {EVENT_BYTES} and {}. All before it is copied; \
-                 go on without such events with --skip-too-large",
-                meridian_batch::Limits::DEFAULT.event_headers
-            )),
+            Obstacle::TooLarge { bytes, headers } => {
+                let (stream, most) = (&self.stream, self.event_bytes);
+                let allow = match (most + 1..=LARGE_EVENT_BYTES).contains(bytes) {
+                    true => format!(
+                        ", or with them after `meridian stream update {stream} --label {MESSAGE_BYTES_LABEL}={LARGE_EVENT_BYTES}`"
+                    ),
+                    false => String::new(),
+                };
+                ImportError::Input(format!(
+                    "the event at {at} has {bytes} bytes and {headers} headers, and stream {stream} takes {most} and {}. All before it is copied; \
+                     go on without such events with --skip-too-large{allow}",
+                    meridian_batch::Limits::DEFAULT.event_headers
+                ))
+            }
             Obstacle::OldFormat => ImportError::Input(format!(
                 "the events at {at} have the format of Kafka before 0.11: copy this topic with MirrorMaker 2"
             )),

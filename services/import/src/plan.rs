@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::{Client, Reason, v1};
-use meridian_types::limits::PARTITIONS;
+use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::{Offset, Partition, StreamId};
 
 use crate::choice::Choice;
@@ -21,6 +21,8 @@ use crate::settings::Settings;
 const LABEL: &str = "kafka-import";
 /// The shortest retention that a stream can have.
 const SHORTEST_MS: u64 = 60_000;
+/// `max.message.bytes` where nobody has set it, since Kafka 2.5 and before. A stream takes about that without a label.
+const USUAL_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
 /// So long it is tried at first to reach the leaders of all partitions.
 const LED_WITHIN: Duration = Duration::from_secs(5);
 /// So many topics are looked at at once, each over a connection of its own.
@@ -271,20 +273,23 @@ fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &s
     })
 }
 
-/// A stream that keeps what a topic keeps. One that is only compacted keeps all.
+/// A stream that takes what a topic takes, and keeps what it keeps. One that is only compacted keeps all.
 fn settings_of(partitions: u32, configs: &Configs) -> v1::StreamSettings {
     const POLICY: &str = "cleanup.policy";
     let policy = configs.get(POLICY).map_or("delete", String::as_str);
     let bound = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.contains("delete"));
     // As the Kafka listener keeps it: Connect and Kafka Streams look whether their topics are compacted.
     let compacted = policy.contains("compact").then(|| (format!("kafka.{POLICY}"), policy.to_owned()));
+    let largest =
+        configs.get("max.message.bytes").filter(|bytes| !USUAL_MESSAGE_BYTES.contains(&bytes.as_str()));
+    let largest = largest.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
     v1::StreamSettings {
         partitions,
         retention_ms: bound("retention.ms")
             .filter(|ms| *ms < i64::MAX.cast_unsigned())
             .map(|ms| ms.max(SHORTEST_MS)),
         retention_bytes: bound("retention.bytes").map(|bytes| bytes.max(1)),
-        labels: compacted.into_iter().collect(),
+        labels: compacted.into_iter().chain(largest).collect(),
         ..v1::StreamSettings::default()
     }
 }
@@ -306,6 +311,16 @@ mod tests {
         assert_eq!(kept("delete", "9223372036854775807", "-1"), (None, None, 0));
         assert_eq!(kept("compact,delete", "5", "1000"), (Some(SHORTEST_MS), Some(1000), 1));
         assert_eq!(kept("compact", "604800000", "1000"), (None, None, 1));
+    }
+
+    #[test]
+    fn a_stream_takes_events_as_large_as_its_topic_does() {
+        let label = |bytes: &str| {
+            let configs = [("max.message.bytes".to_owned(), bytes.to_owned())].into();
+            settings_of(1, &configs).labels.remove(MESSAGE_BYTES_LABEL)
+        };
+        assert_eq!(label("10485760").as_deref(), Some("10485760"));
+        assert_eq!(label("1048588"), None);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use meridian_batch::{
     BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout, reissue,
 };
 use meridian_types::ProducerId;
+use meridian_types::limits::EVENT_BYTES;
 
 use crate::offset_map::{KafkaOffset, Step};
 
@@ -70,9 +71,11 @@ impl From<BatchError> for Obstacle {
     }
 }
 
-/// The committed events from an offset on, up to the first obstacle.
-pub(crate) fn sift(fetched: Fetched, from: KafkaOffset, skips_large: bool) -> Sifted {
-    let mut sieve = Sieve { sifted: Sifted { next: from, ..Sifted::default() }, open: None, skips_large };
+/// The committed events from an offset on, up to the first obstacle. `event_bytes`: the largest that the stream takes.
+pub(crate) fn sift(fetched: Fetched, from: KafkaOffset, event_bytes: usize, skips_large: bool) -> Sifted {
+    let (sifted, limits) =
+        (Sifted { next: from, ..Sifted::default() }, Limits { event_bytes, ..Limits::DEFAULT });
+    let mut sieve = Sieve { sifted, open: None, limits, skips_large };
     let obstacle = sieve.take_all(fetched).err();
     match sieve.close() {
         Ok(()) => Sifted { obstacle, ..sieve.sifted },
@@ -84,6 +87,8 @@ struct Sieve {
     sifted: Sifted,
     /// The batch that is being made.
     open: Option<(BatchBuilder, Vec<Step>)>,
+    /// What the stream takes.
+    limits: Limits,
     skips_large: bool,
 }
 
@@ -120,7 +125,7 @@ impl Sieve {
 
     /// False: the bus does not take it as it is.
     fn keep(&mut self, batch: &[u8], first: KafkaOffset) -> Result<bool, BatchError> {
-        let Ok((batch, info)) = reissue(batch, None).and_then(|batch| accept(batch, &Limits::DEFAULT)) else {
+        let Ok((batch, info)) = reissue(batch, None).and_then(|batch| accept(batch, &self.limits)) else {
             return Ok(false);
         };
         self.close()?;
@@ -134,14 +139,19 @@ impl Sieve {
             return Ok(());
         }
         let (bytes, headers) = (event.bytes(), event.headers.len());
-        if bytes > Limits::DEFAULT.event_bytes || headers > Limits::DEFAULT.event_headers {
+        if bytes > self.limits.event_bytes || headers > self.limits.event_headers {
             if !self.skips_large {
                 self.sifted.next = offset;
                 return Err(Obstacle::TooLarge { bytes, headers });
             }
             self.sifted.left_out.push(offset);
         } else {
-            let (builder, steps) = self.open.get_or_insert_with(|| (BatchBuilder::new(codec), Vec::new()));
+            if bytes > EVENT_BYTES {
+                // It may need a whole batch.
+                self.close()?;
+            }
+            let new = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());
+            let (builder, steps) = self.open.get_or_insert_with(new);
             Step(builder.events().into(), offset).add_to(steps);
             builder.push(event)?;
             if builder.bytes() >= MADE_BYTES || builder.events() >= MADE_EVENTS {

@@ -4,6 +4,7 @@ use bytes::BytesMut;
 use kafka_protocol::records::{self, Compression, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 use meridian_batch::{Event, HEADER_BYTES, Header, decode};
 use meridian_types::Timestamp;
+use meridian_types::limits::LARGE_EVENT_BYTES;
 
 use super::*;
 
@@ -44,12 +45,17 @@ fn of_transaction(producer: i64, offsets: &[i64], is_marker: bool) -> Vec<u8> {
 }
 
 fn sifted(batches: &[Vec<u8>], from: u64) -> Sifted {
-    sift(Fetched { records: batches.concat().into(), aborted: Vec::new() }, KafkaOffset(from), false)
+    sift(
+        Fetched { records: batches.concat().into(), aborted: Vec::new() },
+        KafkaOffset(from),
+        EVENT_BYTES,
+        false,
+    )
 }
 
 fn events(sifted: &Sifted) -> Vec<Event> {
     let records =
-        sifted.pieces.iter().flat_map(|piece| decode(piece.batch.clone(), &Limits::DEFAULT).unwrap());
+        sifted.pieces.iter().flat_map(|piece| decode(piece.batch.clone(), &Limits::STORED).unwrap());
     records.map(|record| record.event).collect()
 }
 
@@ -94,7 +100,7 @@ fn only_what_is_committed_is_copied() {
     ];
     // The first began before what was asked for.
     let aborted = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
-    let copied = sift(Fetched { records: log.concat().into(), aborted }, KafkaOffset(10), false);
+    let copied = sift(Fetched { records: log.concat().into(), aborted }, KafkaOffset(10), EVENT_BYTES, false);
     assert_eq!((offsets(&copied), copied.next), (vec![12, 13, 15], KafkaOffset(20)));
     assert_eq!(copied.pieces.len(), 1, "tiny batches are joined");
 }
@@ -131,8 +137,29 @@ fn all_is_copied_up_to_an_event_that_is_too_large() {
     let stopped = sifted(&log, 0);
     assert_eq!((offsets(&stopped), stopped.next), (vec![0], KafkaOffset(1)));
     assert_eq!(stopped.obstacle, Some(Obstacle::TooLarge { bytes: (1 << 20) + 1, headers: 0 }));
-    let passed = sift(Fetched { records: log.concat().into(), aborted: Vec::new() }, KafkaOffset(0), true);
+    let passed = sift(
+        Fetched { records: log.concat().into(), aborted: Vec::new() },
+        KafkaOffset(0),
+        EVENT_BYTES,
+        true,
+    );
     assert_eq!((offsets(&passed), passed.left_out), (vec![0, 2], vec![KafkaOffset(1)]));
+}
+
+#[test]
+fn large_events_are_copied_into_a_stream_that_takes_them() {
+    let with_key = |offsets: &[i64], bytes: usize| {
+        batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
+    };
+    // The first stays as it is. The others have holes, and do not fit one batch.
+    let holed = batch(&[1, 3], Compression::None, |record| {
+        record.key = Some(vec![0; if record.offset == 1 { 100_000 } else { LARGE_EVENT_BYTES - 1 }].into());
+    });
+    let log = [with_key(&[0], 5 << 20), holed, with_key(&[4], LARGE_EVENT_BYTES)];
+    let fetched = Fetched { records: log.concat().into(), aborted: Vec::new() };
+    let copied = sift(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
+    assert_eq!(offsets(&copied), [0, 1, 3]);
+    assert_eq!(copied.obstacle, Some(Obstacle::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
 }
 
 #[test]

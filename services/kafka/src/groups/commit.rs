@@ -17,6 +17,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::bus_groups::{at_once, stream_ref};
 use super::kept;
+use super::notes::{self, Committed};
 use crate::coordinator::GroupName;
 use crate::coordinator::assignors::TopicPartition;
 use crate::coordinator::classic::Who;
@@ -27,8 +28,6 @@ use crate::topic::find;
 use crate::topic::names::Topic;
 use crate::{Caller, refusals};
 
-/// The longest text beside a position.
-const METADATA_BYTES: usize = 4096;
 /// So long a commit waits until the group has its place in the bus's.
 const PLACED_WITHIN: Duration = Duration::from_secs(5);
 /// How often it is tried as whoever has the place now.
@@ -104,7 +103,8 @@ impl<'a> Asked<'a> {
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
                 let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
-                all.lanes.insert(*lane, super::notes::kept(partition.committed_offset, metadata));
+                let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
+                all.lanes.insert(*lane, notes::kept(Committed { offset, epoch, metadata }));
                 partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
             }
         }
@@ -143,7 +143,7 @@ fn lanes_of(
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
         let found = found.as_ref().map_err(refusals::error)?;
-        if partition.committed_metadata.as_ref().is_some_and(|metadata| metadata.len() > METADATA_BYTES) {
+        if partition.committed_metadata.as_ref().is_some_and(|metadata| metadata.len() > notes::BYTES) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
         found.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)

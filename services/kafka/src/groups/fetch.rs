@@ -16,6 +16,7 @@ use meridian_types::{Lane, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::bus_groups::{at_once, committed, get, list, stream_of};
+use super::notes::{self, Committed, NO_EPOCH};
 use super::text;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -42,13 +43,14 @@ struct Position {
     partition: i32,
     /// -1: nothing was committed.
     next: i64,
+    epoch: i32,
     note: StrBytes,
     error: i16,
 }
 
 impl Position {
     fn none(partition: i32, error: i16) -> Self {
-        Self { partition, next: -1, note: StrBytes::new(), error }
+        Self { partition, next: -1, epoch: NO_EPOCH, note: StrBytes::new(), error }
     }
 
     /// A transaction is about to move it: the client asks again.
@@ -56,9 +58,12 @@ impl Position {
         Self::none(partition, ResponseError::UnstableOffsetCommit.code())
     }
 
-    fn of(partition: i32, known: &v1::CommittedLane) -> Self {
-        let (next, note) = super::notes::told(known.next, &known.note);
-        Self { partition, next, note: text(note), error: 0 }
+    fn of(topic: &Topic, partition: i32, known: &v1::CommittedLane) -> Self {
+        let Committed { offset, epoch, metadata } = notes::told(known.next, &known.note);
+        // A client that is given an epoch asks where that ends. A group that has moved here may be ahead of this region's copy of what another
+        // one writes: its members are to wait for the rest, and would take the log for truncated.
+        let epoch = if topic.is_own() { epoch } else { NO_EPOCH };
+        Self { partition, next: offset, epoch, note: text(metadata), error: 0 }
     }
 }
 
@@ -121,6 +126,7 @@ async fn of_group<C: Caller>(
             OffsetFetchResponsePartitions::default()
                 .with_partition_index(known.partition)
                 .with_committed_offset(known.next)
+                .with_committed_leader_epoch(known.epoch)
                 .with_metadata(Some(known.note))
                 .with_error_code(known.error)
         });
@@ -134,6 +140,7 @@ fn topic(found: Found) -> OffsetFetchResponseTopic {
         OffsetFetchResponsePartition::default()
             .with_partition_index(known.partition)
             .with_committed_offset(known.next)
+            .with_committed_leader_epoch(known.epoch)
             .with_metadata(Some(known.note))
             .with_error_code(known.error)
     });
@@ -188,7 +195,10 @@ async fn fetch<C: Caller>(
             }
             Ok((topic, Ok(lanes))) => {
                 let known = topic.lane(partition).and_then(|lane| lanes.get(&lane));
-                known.map_or_else(|| Position::none(partition, 0), |known| Position::of(partition, known))
+                known.map_or_else(
+                    || Position::none(partition, 0),
+                    |known| Position::of(topic, partition, known),
+                )
             }
             Ok((_, Err(error))) => Position::none(partition, refusals::code(error)),
             Err(error) if error.reason == Reason::PermissionDenied => {
@@ -214,7 +224,7 @@ async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, moving: &[Lane]) -> 
             let position = if moving.contains(&lane) {
                 Position::unstable(partition)
             } else {
-                Position::of(partition, &known)
+                Position::of(&topic, partition, &known)
             };
             topics.entry(topic.name()).or_default().push(position);
         }

@@ -1,28 +1,53 @@
-//! A committed offset and its metadata as the bus keeps them: a position, and a note beside it. Pure.
+//! A committed offset, its leader epoch and its metadata as the bus keeps them: a position, and a note beside it. Pure.
+//!
+//! A note is `[␁ epoch ␁] [␀ offset ␀] metadata`. Whatever moves a position without a note, as `meridian group reset` does, leaves it without an epoch.
 //!
 //! Kafka keeps offsets below 0 too, which say that there is no position: kafkajs sets groups back so, and wants to find the number again. For the
-//! bus such a group is at the start, where it misses nothing, and the note begins with the number.
+//! bus such a group is at the start, where it misses nothing, and the note has the number.
+
+use std::str::FromStr;
 
 use meridian_types::Offset;
 
-/// Before and behind that number. No text of a client's begins so.
-const MARK: char = '\0';
+/// The longest note that the bus keeps, and the longest metadata that Kafka does.
+pub(super) const BYTES: usize = 4096;
+/// What is said for an epoch where there is none.
+pub(super) const NO_EPOCH: i32 = -1;
+/// Before and behind each of the numbers. No text of a client's begins so.
+const OFFSET: char = '\0';
+const EPOCH: char = '\u{1}';
 
-/// What is kept of an offset and its metadata.
-pub(super) fn kept(offset: i64, metadata: &str) -> (Offset, String) {
-    match u64::try_from(offset) {
+/// What a client commits of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Committed<'a> {
+    pub offset: i64,
+    pub epoch: i32,
+    pub metadata: &'a str,
+}
+
+/// What is kept of it. Clients do without an epoch, so it is left out where the metadata leaves no room.
+pub(super) fn kept(Committed { offset, epoch, metadata }: Committed<'_>) -> (Offset, String) {
+    let (next, note) = match u64::try_from(offset) {
         Ok(next) => (Offset(next), metadata.to_owned()),
-        Err(_) => (Offset::ZERO, format!("{MARK}{offset}{MARK}{metadata}")),
-    }
+        Err(_) => (Offset::ZERO, format!("{OFFSET}{offset}{OFFSET}{metadata}")),
+    };
+    // Metadata that begins as an epoch does must not be taken for one.
+    let with_epoch = (epoch >= 0 || note.starts_with(EPOCH)).then(|| format!("{EPOCH}{epoch}{EPOCH}{note}"));
+    (next, with_epoch.filter(|note| note.len() <= BYTES).unwrap_or(note))
 }
 
 /// What was committed.
-pub(super) fn told(next: u64, note: &str) -> (i64, &str) {
-    let below = || {
-        let (offset, metadata) = note.strip_prefix(MARK).filter(|_| next == 0)?.split_once(MARK)?;
-        Some((offset.parse().ok().filter(|offset| *offset < 0)?, metadata))
-    };
-    below().unwrap_or((next.cast_signed(), note))
+pub(super) fn told(next: u64, note: &str) -> Committed<'_> {
+    let (epoch, note) = number::<i32>(note, EPOCH).unwrap_or((NO_EPOCH, note));
+    let below = number::<i64>(note, OFFSET).filter(|(offset, _)| next == 0 && *offset < 0);
+    let (offset, metadata) = below.unwrap_or((next.cast_signed(), note));
+    Committed { offset, epoch, metadata }
+}
+
+/// The number that a note begins with between two marks, and the rest.
+fn number<T: FromStr>(note: &str, mark: char) -> Option<(T, &str)> {
+    let (number, rest) = note.strip_prefix(mark)?.split_once(mark)?;
+    Some((number.parse().ok()?, rest))
 }
 
 #[cfg(test)]
@@ -31,10 +56,26 @@ mod tests {
 
     #[test]
     fn what_is_committed_is_found_again() {
-        for (offset, metadata) in [(7, "a"), (0, ""), (-1, ""), (-2, "a\0b"), (7, "\0-1\0"), (0, "\0a\0")] {
-            let (next, note) = kept(offset, metadata);
-            assert_eq!(next.0.cast_signed(), offset.max(0));
-            assert_eq!(told(next.0, &note), (offset, metadata));
+        let odd = [(-2, "a\0b"), (7, "\0-1\0"), (0, "\0a\0"), (7, "\u{1}3\u{1}")];
+        for (offset, metadata) in [(7, "a"), (0, ""), (-1, "")].into_iter().chain(odd) {
+            for epoch in [NO_EPOCH, 0, 15] {
+                let committed = Committed { offset, epoch, metadata };
+                let (next, note) = kept(committed);
+                assert_eq!(next.0.cast_signed(), offset.max(0));
+                assert_eq!(told(next.0, &note), committed);
+            }
         }
+    }
+
+    #[test]
+    fn notes_without_an_epoch_are_read() {
+        assert_eq!(told(7, "a"), Committed { offset: 7, epoch: NO_EPOCH, metadata: "a" });
+        assert_eq!(told(0, "\0-2\0a"), Committed { offset: -2, epoch: NO_EPOCH, metadata: "a" });
+    }
+
+    #[test]
+    fn the_longest_metadata_goes_before_the_epoch() {
+        let metadata = "x".repeat(BYTES);
+        assert_eq!(kept(Committed { offset: 7, epoch: 1, metadata: &metadata }).1, metadata);
     }
 }

@@ -344,3 +344,50 @@ async fn a_transaction_is_refused_positions_of_a_group_that_works_elsewhere() {
         assert_eq!(answer.topics[0].partitions[0].error_code, error);
     }
 }
+
+#[tokio::test]
+async fn an_epoch_is_given_back_where_this_region_knows_the_end() {
+    let rig = Rig::new();
+    let topics = ["eu.orders", "orders"].map(|name| {
+        let at =
+            OffsetCommitRequestPartition::default().with_committed_offset(7).with_committed_leader_epoch(1);
+        OffsetCommitRequestTopic::default().with_name(TopicName(text(name))).with_partitions(vec![at])
+    });
+    let request = OffsetCommitRequest::default()
+        .with_group_id(id("billing"))
+        .with_generation_id_or_member_epoch(-1)
+        .with_topics(topics.into());
+    offset_commit(&rig.session, 8, request).await;
+    let request = OffsetFetchRequest::default().with_group_id(id("billing")).with_topics(None);
+    let answer = offset_fetch(&rig.session, 7, request).await;
+    let told = answer.topics.iter().map(|topic| {
+        let at = &topic.partitions[0];
+        (topic.name.as_str(), at.committed_offset, at.committed_leader_epoch)
+    });
+    assert_eq!(told.collect::<Vec<_>>(), [("eu.orders", 7, -1), ("orders", 7, 1)]);
+}
+
+#[tokio::test]
+async fn a_transaction_keeps_the_epoch_with_its_position() {
+    use kafka_protocol::messages::TxnOffsetCommitRequest;
+    use kafka_protocol::messages::txn_offset_commit_request::{
+        TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+    };
+
+    let rig = Rig::new();
+    rig.bus.on(crate::fake::TRANSACT, |asked: v1::TransactionRequest| {
+        let Some(v1::transaction_request::Ask::Add(add)) = asked.ask else { panic!("nothing is added") };
+        let position = &add.positions[0].lanes[0];
+        assert_eq!(notes::told(position.next, &position.note).epoch, 1);
+        Ok(v1::TransactionResponse::default())
+    });
+    let at = TxnOffsetCommitRequestPartition::default().with_committed_leader_epoch(1);
+    let topic =
+        TxnOffsetCommitRequestTopic::default().with_name(TopicName(text("orders"))).with_partitions(vec![at]);
+    let request = TxnOffsetCommitRequest::default()
+        .with_group_id(id("billing"))
+        .with_generation_id(-1)
+        .with_topics(vec![topic]);
+    txn_offset_commit(&rig.session, 3, request).await;
+    assert!(rig.bus.called().contains(&crate::fake::TRANSACT));
+}

@@ -93,6 +93,7 @@ fn as_in_a_commit(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTop
         OffsetCommitRequestPartition::default()
             .with_partition_index(partition.partition_index)
             .with_committed_offset(partition.committed_offset)
+            .with_committed_leader_epoch(partition.committed_leader_epoch)
             .with_committed_metadata(partition.committed_metadata.clone())
     });
     OffsetCommitRequestTopic::default().with_name(topic.name.clone()).with_partitions(partitions.collect())

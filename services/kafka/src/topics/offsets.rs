@@ -238,8 +238,10 @@ fn epoch_end(
     let (extent, epoch) = (extent_of(lane, extents)?, topic.epoch());
     Ok(match asked.leader_epoch {
         now if now == epoch => Some((epoch, extent.end)),
+        // No region has this one. Clients commit it that know of no epochs, and whoever goes on there has missed nothing.
+        0 => Some((0, extent.end)),
         // What the region wrote before it was founded anew is in other lanes. Who has read those begins with these.
-        earlier @ 0.. if earlier < epoch => Some((earlier, extent.start)),
+        earlier @ 1.. if earlier < epoch => Some((earlier, extent.start)),
         _ => None,
     })
 }
@@ -325,6 +327,7 @@ mod tests {
         };
         assert_eq!(ask(3, 3), Ok(Some((3, Offset(9)))));
         assert_eq!(ask(1, 3), Ok(Some((1, Offset(5)))));
+        assert_eq!(ask(0, 3), Ok(Some((0, Offset(9)))));
         assert_eq!(ask(4, -1), Ok(None));
         assert_eq!(ask(1, 1), Err(ResponseError::FencedLeaderEpoch));
         let nobody = epoch_end(&topic, &OffsetForLeaderPartition::default(), &Extents::new());

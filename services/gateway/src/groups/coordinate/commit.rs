@@ -11,6 +11,8 @@ use crate::groups::refusals::{RETRY_AFTER, invalid, not_kept};
 
 /// All notes of a group: whoever looks at it gets them in one message.
 const NOTES_BYTES: usize = 1 << 20;
+/// A note of so many bytes is kept also where memory is short, as its position is: most commits of Kafka's clients have one, for the epoch.
+const SHORT_NOTE_BYTES: usize = 16;
 
 type Notes = BTreeMap<Lane, String>;
 
@@ -22,7 +24,7 @@ impl Asked<'_> {
         let holds: Vec<(Partition, u64)> =
             request.holds.iter().map(|held| (Partition(held.partition), held.epoch)).collect();
         let notes = notes_of(&request.notes)?;
-        if !notes.is_empty() {
+        if notes.values().any(|note| note.len() > SHORT_NOTE_BYTES) {
             self.coordinator.memory.check_for_groups()?;
         }
         let (lost, ticket) = {

@@ -210,10 +210,12 @@ pub struct Publish {
 }
 
 /// What became of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Published {
     /// The offset of its first event.
     pub first: Offset,
+    /// Nothing of its lane is kept before this offset, as far as the node knows without a look: the lane may begin later.
+    pub start: Offset,
 }
 
 /// What this region has of a lane.

@@ -248,7 +248,8 @@ impl Caller for FakeCaller {
     async fn publish(&self, batch: Publish) -> Result<Published, ApiError> {
         let lane = Lane { stream: batch.stream.id, partition: batch.partition, origin: HERE };
         let first = FakeBus(self.0.clone()).append(lane, batch.batch)?;
-        Ok(Published { first })
+        let start = self.0.world.lock().lanes[&lane].start;
+        Ok(Published { first, start })
     }
 
     fn may_publish(&self, _: StreamId) -> bool {

@@ -24,7 +24,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason};
 use tokio::task::coop::unconstrained;
 
-use crate::bus::{Caller, Publish, StreamView};
+use crate::bus::{Caller, Publish, Published, StreamView};
 use crate::refusals;
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
@@ -68,7 +68,7 @@ async fn answer<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
     let acks = request.acks;
     let within = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)).max(SHORTEST_WAIT);
     let mut topics = Vec::new();
-    let mut storing: Vec<MaybeDone<BoxFuture<'_, Result<Offset, Refusal>>>> = Vec::new();
+    let mut storing: Vec<MaybeDone<BoxFuture<'_, Result<Published, Refusal>>>> = Vec::new();
     for data in request.topic_data {
         let topic = find(caller, acks, &data.name);
         let mut partitions = Vec::new();
@@ -124,17 +124,17 @@ fn sent(topic: &Topic, partition: i32, records: Option<Bytes>, within: Duration)
     Ok(Sent { lane, batches: batches.into_iter().map(publish).collect() })
 }
 
-/// Has batches stored, and gives the offset of the first event.
-async fn store<C: Caller>(caller: &C, sent: Result<Sent, Refusal>) -> Result<Offset, Refusal> {
+/// Has batches stored, and gives what became of the first.
+async fn store<C: Caller>(caller: &C, sent: Result<Sent, Refusal>) -> Result<Published, Refusal> {
     let Sent { lane, batches } = sent?;
-    let offsets = try_join_all(batches.into_iter().map(|batch| publish(caller, lane, batch))).await?;
-    Ok(offsets.into_iter().min().unwrap_or_default())
+    let all = try_join_all(batches.into_iter().map(|batch| publish(caller, lane, batch))).await?;
+    Ok(all.into_iter().min_by_key(|published| published.first).unwrap_or_default())
 }
 
-async fn publish<C: Caller>(caller: &C, lane: Lane, batch: Publish) -> Result<Offset, Refusal> {
+async fn publish<C: Caller>(caller: &C, lane: Lane, batch: Publish) -> Result<Published, Refusal> {
     let (stream, bytes) = (batch.stream.clone(), batch.batch.clone());
     let error = match caller.publish(batch).await {
-        Ok(published) => return Ok(published.first),
+        Ok(published) => return Ok(published),
         Err(error) => error,
     };
     let mut refusal = Refusal::new(refused(&error, &bytes), error.message);
@@ -160,10 +160,13 @@ async fn start<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane: Lane) -> O
 }
 
 /// What the client is told of a partition.
-fn said((partition, stored): (i32, Result<Offset, Refusal>)) -> PartitionProduceResponse {
+fn said((partition, stored): (i32, Result<Published, Refusal>)) -> PartitionProduceResponse {
     let answer = PartitionProduceResponse::default().with_index(partition);
     match stored {
-        Ok(first) => answer.with_base_offset(first.0 as i64),
+        // Producers act on the start only where they are refused, and there it is exact.
+        Ok(Published { first, start }) => {
+            answer.with_base_offset(first.0 as i64).with_log_start_offset(start.0 as i64)
+        }
         Err(Refusal { error, message, start }) => answer
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_string(message)))

@@ -2,14 +2,14 @@
 
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, TopicName, TransactionalId};
-use meridian_types::{NodeId, TenantName, Timestamp};
+use meridian_types::{NodeId, Partition, TenantName, Timestamp};
 use meridian_wire::{Message, v1};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::bus::{Extent, Given, Names, Published, Sight, Wanted, World};
-use crate::fake::{FakeBus, FakeCaller, batch};
+use crate::bus::{Extent, Given, Names, Sight, Wanted, World};
+use crate::fake::{FakeBus, FakeCaller, HERE, batch};
 
 /// What a client sends to partitions of a topic.
 fn request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest {
@@ -44,6 +44,17 @@ async fn each_partition_is_told_where_its_events_are() {
     let unanswered = request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
     assert_eq!(answer(&caller, unanswered).await, None);
     assert_eq!(told(&caller, request("orders", vec![(2, batch(&["g"]))])).await, [(2, None, 5)]);
+}
+
+#[tokio::test]
+async fn a_producer_is_told_where_the_partition_begins() {
+    let bus = FakeBus::default();
+    let lane = Lane { stream: bus.stream("orders", 1).id, partition: Partition(0), origin: HERE };
+    for start in [0_i64, 2] {
+        bus.trim(lane, Offset(start.cast_unsigned()));
+        let response = answer(&bus.caller(), request("orders", vec![(0, batch(&["a", "b"]))])).await;
+        assert_eq!(response.unwrap().responses[0].partition_responses[0].log_start_offset, start);
+    }
 }
 
 #[tokio::test]

@@ -32,6 +32,11 @@ impl Catalog {
         self.trimmed.ptr_eq(&before.trimmed)
     }
 
+    /// The offset before which somebody has trimmed a lane. Retention may have dropped more.
+    pub fn trimmed_before(&self, lane: Lane) -> Offset {
+        self.trimmed.get(&lane.stream).map_or(Offset::ZERO, |before| before.next(lane.origin, lane.partition))
+    }
+
     /// What a region keeps of a stream. Of one that this copy of the catalog does not know yet: everything.
     pub fn keeping(&self, stream: StreamId, region: RegionId) -> Keeping {
         if self.feature_level < DROPS {

@@ -64,6 +64,9 @@ fn a_trim_holds_in_every_region_and_is_not_taken_back() {
     let expected = Some(cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert_eq!(catalog.keeping(StreamId(1), US).trimmed, expected);
+    for (lane, before) in expected.iter().flat_map(|trimmed| trimmed.lanes()) {
+        assert_eq!(catalog.trimmed_before(lane), before);
+    }
     assert_eq!(catalog.keeping(StreamId(1), EU).trimmed, expected);
     let before = catalog.clone();
     for (lanes, refused) in [

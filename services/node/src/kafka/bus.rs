@@ -139,7 +139,10 @@ impl Caller for NodeCaller {
     async fn publish(&self, batch: Publish) -> Result<Published, ApiError> {
         let Publish { stream, partition, batch, within } = batch;
         let first = self.guest.publish(stream.id, partition, batch, within).await?;
-        Ok(Published { first })
+        let Parts { catalog, host, .. } = &self.bus.0.0;
+        let start =
+            catalog.state().trimmed_before(Lane { stream: stream.id, partition, origin: host.home() });
+        Ok(Published { first, start })
     }
 
     fn may_publish(&self, stream: StreamId) -> bool {

@@ -8,6 +8,7 @@ mod coordinator;
 mod dispatch;
 mod fetch;
 mod fetch_sessions;
+mod group_ids;
 mod groups;
 mod listener;
 mod messages;

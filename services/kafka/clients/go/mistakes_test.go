@@ -29,9 +29,12 @@ func TestBadNames(t *testing.T) {
 			t.Errorf("%s: %s", name, made.ErrMessage)
 		}
 		refused(t, client.ProduceSync(ctx, &kgo.Record{Topic: name}).FirstErr(), kerr.InvalidTopicException)
-		_, err = admin.FetchOffsets(ctx, name)
-		refused(t, err, kerr.InvalidGroupID)
+		if _, err = admin.FetchOffsets(ctx, name); err != nil {
+			t.Errorf("a group may be called %s: %v", name, err)
+		}
 	}
+	_, err := admin.FetchOffsets(ctx, strings.Repeat("x", 250))
+	refused(t, err, kerr.InvalidGroupID)
 }
 
 // A client of Meridian that comes to Kafka's port hears which one is its own.

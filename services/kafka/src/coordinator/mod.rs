@@ -22,7 +22,7 @@ use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
 use crate::bus::Caller;
-use crate::refusals;
+use crate::{group_ids, refusals};
 use group::Group;
 use patterns::Patterns;
 use share::Shares;
@@ -43,6 +43,7 @@ const IDLE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct GroupName {
     pub tenant: TenantName,
+    /// The bus's, which may be an escape of the client's id.
     pub name: StreamName,
 }
 
@@ -51,9 +52,8 @@ impl GroupName {
     ///
     /// # Errors
     /// What its client is to be told.
-    pub fn of<C: Caller>(caller: &C, name: &str) -> Result<Self, ResponseError> {
-        // The same names as streams have.
-        let name = StreamName::new(name).map_err(|_| ResponseError::InvalidGroupId)?;
+    pub fn of<C: Caller>(caller: &C, id: &str) -> Result<Self, ResponseError> {
+        let name = group_ids::name_of(id).map_err(|_| ResponseError::InvalidGroupId)?;
         if caller.coordinator(name.as_str()) != Some(caller.world().me) {
             return Err(ResponseError::NotCoordinator);
         }

@@ -166,7 +166,9 @@ async fn fetch<C: Caller>(
     }
     // Before the positions: a transaction that ends meanwhile has moved them by then.
     let moving = match only_stable {
-        true => transactions::moving(caller, group).await.map_err(|error| refusals::of_group(&error))?,
+        true => transactions::moving(caller, name.name.as_str())
+            .await
+            .map_err(|error| refusals::of_group(&error))?,
         false => Vec::new(),
     };
     let Some(wanted) = wanted else {

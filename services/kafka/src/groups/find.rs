@@ -3,11 +3,10 @@
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
-use meridian_types::StreamName;
 
 use super::text;
 use crate::session::Session;
-use crate::{Broker, Caller, transactions};
+use crate::{Broker, Caller, group_ids, transactions};
 
 /// What a coordinator is asked for that looks after a group.
 const OF_GROUPS: i8 = 0;
@@ -69,9 +68,7 @@ fn find<C: Caller>(caller: &C, kind: i8, name: &str) -> Result<Broker, (Response
             ));
         }
     };
-    let name = StreamName::new(name).map_err(|error| {
-        (ResponseError::InvalidGroupId, format!("a group is named as streams are: {error}"))
-    })?;
+    let name = group_ids::name_of(name).map_err(|error| (ResponseError::InvalidGroupId, error.message))?;
     let node = caller.coordinator(name.as_str());
     let broker = caller.world().brokers.into_iter().find(|broker| Some(broker.node) == node);
     let message = "no node looks after the group now: try again";

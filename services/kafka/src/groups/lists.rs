@@ -26,7 +26,7 @@ use crate::coordinator::modern::Modern;
 use crate::coordinator::seat::INSTANCE;
 use crate::session::Session;
 use crate::topic::{find, names};
-use crate::{Caller, refusals};
+use crate::{Caller, group_ids, refusals};
 
 /// The type of share groups, and of their protocol.
 const SHARE: &str = "share";
@@ -56,7 +56,7 @@ pub(crate) async fn list_groups<C: Caller>(
     });
     let listed = wanted.map(|(name, row)| {
         ListedGroup::default()
-            .with_group_id(GroupId(text(name)))
+            .with_group_id(GroupId(text(group_ids::id_of(&name))))
             .with_protocol_type(text(row.protocol_type))
             .with_group_state(text(row.state))
             .with_group_type(text(row.kind))

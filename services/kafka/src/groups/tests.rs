@@ -246,7 +246,7 @@ async fn who_may_not_act_as_a_group_does_not_join_it() {
     let rig = Rig::new();
     let refused = rig.join("mails", "").await;
     assert_eq!(refused.error_code, ResponseError::GroupAuthorizationFailed.code());
-    assert_eq!(rig.join("a b", "").await.error_code, ResponseError::InvalidGroupId.code());
+    assert_eq!(rig.join("", "").await.error_code, ResponseError::InvalidGroupId.code());
     let beat = HeartbeatRequest::default().with_group_id(id("billing")).with_member_id(text("nobody"));
     let unknown = ResponseError::UnknownMemberId.code();
     assert_eq!(heartbeat(&rig.session, 4, beat).await.error_code, unknown);
@@ -390,4 +390,20 @@ async fn a_transaction_keeps_the_epoch_with_its_position() {
         .with_topics(vec![topic]);
     txn_offset_commit(&rig.session, 3, request).await;
     assert!(rig.bus.called().contains(&crate::fake::TRANSACT));
+}
+
+#[tokio::test]
+async fn a_group_whose_id_is_no_name_is_listed_by_its_id() {
+    let rig = Rig::new();
+    rig.bus.on("/meridian.v1.GroupService/ListGroups", |request: v1::ListGroupsRequest| {
+        let group = v1::GroupSummary { group: "_kafka.my_20group".into(), ..v1::GroupSummary::default() };
+        let is_meant = request.group.is_empty() || request.group == group.group;
+        let groups = if is_meant { vec![group] } else { Vec::new() };
+        Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
+    });
+    let listed = list_groups(&rig.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
+    assert_eq!(listed.groups[0].group_id, id("my group"));
+    let describe = DescribeGroupsRequest::default().with_groups(vec![id("my group")]);
+    let shown = describe_groups(&rig.session, 5, describe).await.groups.remove(0);
+    assert_eq!((&shown.group_id, shown.group_state.as_str()), (&id("my group"), "Empty"));
 }

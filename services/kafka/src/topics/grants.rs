@@ -22,6 +22,7 @@ use meridian_wire::v1;
 
 use super::Refused;
 use super::operations::{ALL, ANY, CREATE, DESCRIBE, IDEMPOTENT_WRITE, READ, WRITE};
+use crate::group_ids;
 
 /// What an ACL is for (`ResourceType`).
 pub(super) const TOPIC: i8 = 2;
@@ -83,7 +84,14 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
         operation,
     };
     match (within.split_once('@'), within.strip_suffix('*')) {
-        (Some((stream, group)), _) => vec![acl(TOPIC, LITERAL, stream), acl(GROUP, LITERAL, group)],
+        (Some((stream, group)), _) => {
+            // A group that is called `*` must not pass for all.
+            let id = group_ids::id_of(group);
+            vec![
+                acl(TOPIC, LITERAL, stream),
+                acl(GROUP, LITERAL, if id == EVERY { group } else { id.as_str() }),
+            ]
+        }
         (None, Some(prefix)) if !prefix.is_empty() => vec![acl(TOPIC, PREFIXED, prefix)],
         _ => vec![acl(TOPIC, LITERAL, within)],
     }
@@ -206,7 +214,11 @@ pub(super) fn grants_for(
     let name = acl.resource_name.as_str();
     let on = match acl.resource_pattern_type {
         LITERAL if reads && !groups.is_empty() && !groups.iter().any(|group| is_every(group)) => {
-            groups.iter().map(|group| format!("{name}@{}", group.resource_name)).collect()
+            let mut on = Vec::new();
+            for group in &groups {
+                on.push(format!("{name}@{}", group_ids::name_of(&group.resource_name)?));
+            }
+            on
         }
         LITERAL => vec![name.to_owned()],
         PREFIXED => vec![format!("{name}*")],
@@ -321,6 +333,16 @@ mod tests {
         let near = topic(READ).with_host("10.0.0.1".into());
         let everybody = topic(READ).with_principal("User:*".into());
         assert_eq!(granted(&[denied, near, everybody]), [no.clone(), no.clone(), no]);
+    }
+
+    #[test]
+    fn a_group_is_granted_by_the_name_that_it_has_on_the_bus() {
+        let asked = [acl(TOPIC, LITERAL, "orders", READ), acl(GROUP, LITERAL, "my group", READ)];
+        let resource = "shop/orders@_kafka.my_20group";
+        assert_eq!(granted(&asked)[0], Ok(vec![format!("consumer {resource}")]));
+        let grant =
+            v1::Grant { principal: "user:ada".into(), role: "consumer".into(), resource: resource.into() };
+        assert_eq!(acls_of(&grant, "shop")[1].name, "my group");
     }
 
     #[test]

@@ -9,8 +9,8 @@ use meridian_wire::v1;
 
 use super::Refused;
 use super::settings::{DELETE, Kind, SET, Told};
-use crate::Caller;
 use crate::groups::{change_queues, settings_of_queues};
+use crate::{Caller, group_ids};
 
 const RESET: &str = "share.auto.offset.reset";
 const LOCK: &str = "share.record.lock.duration.ms";
@@ -19,8 +19,10 @@ const TRIES: &str = "share.delivery.count.limit";
 const EARLIEST: &str = "earliest";
 
 /// What a group is configured to. Of several queues the first one says it.
-pub(super) async fn told<C: Caller>(caller: &C, name: &str) -> Result<Vec<Told>, Refused> {
-    let queue = settings_of_queues(caller, name).await?.into_iter().next().map(|(_, settings)| settings);
+pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, Refused> {
+    let name = group_ids::name_of(id)?;
+    let queue =
+        settings_of_queues(caller, name.as_str()).await?.into_iter().next().map(|(_, settings)| settings);
     let all = [
         (RESET, Kind::Text, EARLIEST, None, "A new share group begins with what is kept."),
         (
@@ -48,7 +50,7 @@ pub(super) async fn told<C: Caller>(caller: &C, name: &str) -> Result<Vec<Told>,
 /// Configures a group, by names, operations and values. `is_whole`: what is not named is no longer set.
 pub(super) async fn alter<C: Caller>(
     caller: &C,
-    name: &str,
+    id: &str,
     changes: &[(StrBytes, i8, Option<StrBytes>)],
     is_whole: bool,
     is_trial: bool,
@@ -62,18 +64,19 @@ pub(super) async fn alter<C: Caller>(
     if wanted == Wanted::default() {
         return Ok(());
     }
-    let mut queues = settings_of_queues(caller, name).await?;
+    let name = group_ids::name_of(id)?;
+    let mut queues = settings_of_queues(caller, name.as_str()).await?;
     if queues.is_empty() && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0)
     {
         return Err(invalid(format!(
-            "share group {name} reads no topic yet: start a member first, or use `meridian queue create STREAM {name}`"
+            "share group {id} reads no topic yet: start a member first, or use `meridian queue create STREAM {name}`"
         )));
     }
     if is_trial {
         return Ok(());
     }
     queues.iter_mut().for_each(|(_, settings)| wanted.write(settings));
-    change_queues(caller, name, queues).await.map_err(Refused::of_settings)
+    change_queues(caller, name.as_str(), queues).await.map_err(Refused::of_settings)
 }
 
 /// What is to change; 0: to what is usual.

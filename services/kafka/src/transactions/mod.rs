@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
     EndTxnRequest, EndTxnResponse, InitProducerIdRequest, ProducerId,
 };
-use meridian_types::{Lane, StreamName};
+use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
 use v1::transaction_request::{Add, Ask, Init};
 use v1::transaction_response::Refusal;
@@ -23,7 +23,7 @@ use v1::transaction_response::Refusal;
 pub(crate) use self::lists::{describe_transactions, list_transactions};
 use crate::session::Session;
 use crate::topic::find;
-use crate::{Caller, refusals};
+use crate::{Caller, group_ids, refusals};
 
 /// The node that looks after a group of this name is the one that decides on a tenant's transactions: clients are sent there, which saves a way.
 pub(crate) const COORDINATED_AS: &str = "transactions";
@@ -163,7 +163,7 @@ pub(crate) async fn add_offsets<C: Caller>(
 ) -> AddOffsetsToTxnResponse {
     let (id, epoch, knows_fenced) = (request.producer_id, request.producer_epoch, version >= KNOWS_FENCED);
     let producer = Producer { transactional_id: &request.transactional_id, id, epoch, knows_fenced };
-    let added = match StreamName::new(request.group_id.as_str()) {
+    let added = match group_ids::name_of(&request.group_id) {
         Ok(_) => producer.ask(session.caller(), Ask::Add(Add::default())).await,
         Err(_) => Err(ResponseError::InvalidGroupId),
     };

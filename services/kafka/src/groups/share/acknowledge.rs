@@ -9,7 +9,6 @@ use kafka_protocol::messages::share_acknowledge_response::{
 };
 use kafka_protocol::messages::{GroupId, ShareAcknowledgeRequest, ShareAcknowledgeResponse};
 use kafka_protocol::protocol::StrBytes;
-use meridian_types::StreamName;
 use meridian_wire::v1;
 use meridian_wire::v1::settlement::Outcome;
 
@@ -38,7 +37,7 @@ pub(super) fn sharer<C: Caller>(
     member: Option<&StrBytes>,
 ) -> Result<Sharer, Refused> {
     let name =
-        group.and_then(|group| StreamName::new(group.as_str()).ok()).ok_or(ResponseError::InvalidGroupId)?;
+        group.and_then(|group| crate::group_ids::name_of(group).ok()).ok_or(ResponseError::InvalidGroupId)?;
     let member = member.filter(|member| (1..=MEMBER_BYTES).contains(&member.len()));
     let nameless = || Refused::new(ResponseError::InvalidRequest, "the request lacks a member's id");
     Ok(Sharer {

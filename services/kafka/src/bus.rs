@@ -185,6 +185,8 @@ pub struct StreamView {
     pub writers: Vec<Writer>,
     /// By partition: the node that takes what is published, if one does now.
     pub leaders: Vec<Option<NodeId>>,
+    /// What [`is_compacted`](crate::is_compacted) says of its labels.
+    pub is_compacted: bool,
 }
 
 /// A region that writes lanes.

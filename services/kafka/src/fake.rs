@@ -103,6 +103,7 @@ impl FakeBus {
                 Writer { region: region("eu"), origin: ELSEWHERE },
             ],
             leaders: vec![Some(ME); partitions as usize],
+            is_compacted: false,
         });
         for partition in (0..partitions).map(Partition) {
             for origin in [HERE, ELSEWHERE] {
@@ -111,6 +112,11 @@ impl FakeBus {
         }
         world.streams.insert(name.to_owned(), stream.clone());
         stream
+    }
+
+    /// Gives a stream's topic `cleanup.policy=compact`.
+    pub fn compact(&self, name: &str) {
+        Arc::make_mut(self.0.world.lock().streams.get_mut(name).unwrap()).is_compacted = true;
     }
 
     /// Appends to a lane, whoever writes it.

@@ -29,3 +29,4 @@ pub use bus::{
     World, Writer,
 };
 pub use listener::{Settings, serve};
+pub use topics::is_compacted;

@@ -3,6 +3,7 @@
 //! Those of a partition are stored in the order in which the bus is first asked for them, and clients have several requests under way. So a
 //! request hands over all of its batches when it is first polled, and waits for nothing before that.
 
+mod keys;
 mod producer_id;
 mod records;
 #[cfg(test)]
@@ -16,7 +17,9 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, MaybeDone, join_all, maybe_done, try_join_all};
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use kafka_protocol::messages::produce_response::{
+    BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
+};
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse};
 use kafka_protocol::protocol::StrBytes;
 use meridian_batch::BatchView;
@@ -41,11 +44,13 @@ struct Refusal {
     message: String,
     /// Where the partition begins, if that is said.
     start: Option<Offset>,
+    /// Which of a batch's events are at fault, if some are and not the whole.
+    events: Vec<i32>,
 }
 
 impl Refusal {
     fn new(error: ResponseError, message: impl Into<String>) -> Self {
-        Self { error, message: message.into(), start: None }
+        Self { error, message: message.into(), start: None, events: Vec::new() }
     }
 }
 
@@ -74,7 +79,7 @@ async fn answer<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
         let mut partitions = Vec::new();
         for part in data.partition_data {
             partitions.push(part.index);
-            let sent = topic.clone().and_then(|topic| sent(&topic, part.index, part.records, within));
+            let sent = topic.clone().and_then(|topic| sent(caller, &topic, part.index, part.records, within));
             storing.push(maybe_done(store(caller, sent).boxed()));
         }
         topics.push((data.name, partitions));
@@ -113,12 +118,22 @@ fn find<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic, Refusal> 
     Ok(topic)
 }
 
-fn sent(topic: &Topic, partition: i32, records: Option<Bytes>, within: Duration) -> Result<Sent, Refusal> {
+fn sent<C: Caller>(
+    caller: &C,
+    topic: &Topic,
+    partition: i32,
+    records: Option<Bytes>,
+    within: Duration,
+) -> Result<Sent, Refusal> {
     let lane = topic.lane(partition).ok_or_else(|| {
         let message = format!("topic {} has no partition {partition}", topic.name());
         Refusal::new(ResponseError::UnknownTopicOrPartition, message)
     })?;
     let batches = records::batches(records.unwrap_or_default())?;
+    // Who may not publish hears that from the bus, and has nothing decompressed here.
+    if topic.stream().is_compacted && caller.may_publish(lane.stream) {
+        batches.iter().try_for_each(|batch| keys::check(topic.stream().name.as_str(), batch))?;
+    }
     let publish =
         |batch| Publish { stream: topic.stream().clone(), partition: lane.partition, batch, within };
     Ok(Sent { lane, batches: batches.into_iter().map(publish).collect() })
@@ -162,12 +177,16 @@ async fn start<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane: Lane) -> O
 /// What the client is told of a partition.
 fn said((partition, stored): (i32, Result<Published, Refusal>)) -> PartitionProduceResponse {
     let answer = PartitionProduceResponse::default().with_index(partition);
+    let at_fault = |index| {
+        BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(None)
+    };
     match stored {
         // Producers act on the start only where they are refused, and there it is exact.
         Ok(Published { first, start }) => {
             answer.with_base_offset(first.0 as i64).with_log_start_offset(start.0 as i64)
         }
-        Err(Refusal { error, message, start }) => answer
+        Err(Refusal { error, message, start, events }) => answer
+            .with_record_errors(events.into_iter().map(at_fault).collect())
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_string(message)))
             .with_base_offset(-1)

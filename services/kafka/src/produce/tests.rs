@@ -79,6 +79,17 @@ async fn what_cannot_be_stored_is_refused_by_itself() {
     assert_eq!(told(&caller, one("orders").with_acks(2)).await, [(0, acks, -1)]);
 }
 
+#[tokio::test]
+async fn a_compacted_topic_takes_no_event_without_a_key() {
+    let bus = FakeBus::default();
+    bus.stream("users", 1);
+    bus.compact("users");
+    let response = answer(&bus.caller(), request("users", vec![(0, batch(&["a", "b"]))])).await.unwrap();
+    let refused = &response.responses[0].partition_responses[0];
+    let named: Vec<i32> = refused.record_errors.iter().map(|event| event.batch_index).collect();
+    assert_eq!((refused.error_code, named), (ResponseError::InvalidRecord.code(), vec![0, 1]));
+}
+
 /// A bus that notes what it is asked to publish, and does nothing about it before its gate is closed.
 #[derive(Clone)]
 struct Slow {

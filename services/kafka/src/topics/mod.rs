@@ -25,6 +25,8 @@ mod settings;
 mod stream_rows;
 mod times;
 
+pub use settings::is_compacted;
+
 /// So many things of a request are looked after at once.
 const AT_ONCE: usize = 16;
 

@@ -168,6 +168,11 @@ fn parts(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
+/// Whether a stream's labels say that its topic is compacted. Then Kafka's clients cannot publish events without a key.
+pub fn is_compacted(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(&format!("{LABEL}{POLICY}")).is_some_and(|policy| parts(policy).any(|one| one == "compact"))
+}
+
 /// The nearest bound that a stream can have. Kafka, too, keeps events for longer than it is told, until it next looks.
 fn at_least(name: &str, bound: u64) -> u64 {
     bound.max(if name == RETENTION_MS { SHORTEST_RETENTION_MS } else { 1 })
@@ -442,5 +447,12 @@ mod tests {
         assert_eq!(value("segment.ms"), None);
         assert!(KNOWN.is_sorted_by_key(|known| known.name));
         assert_eq!(known_as(LARGEST).unwrap().default, Some(BATCH_BYTES.to_string().as_str()));
+    }
+
+    #[test]
+    fn a_topic_is_compacted_if_that_is_among_its_policies() {
+        let labels = |policy: &str| BTreeMap::from([("kafka.cleanup.policy".to_owned(), policy.to_owned())]);
+        assert!(is_compacted(&labels("compact")) && is_compacted(&labels("delete, compact")));
+        assert!(!is_compacted(&labels("delete")) && !is_compacted(&BTreeMap::new()));
     }
 }

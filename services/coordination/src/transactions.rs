@@ -41,6 +41,28 @@ const SUSPECTS: usize = 10_000;
 /// A transactional id, and whose.
 pub type Key = (TenantId, String);
 
+/// Why a transaction is aborted that its producer has not given up. The producer is fenced by that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// A producer has begun anew with its id.
+    Replaced,
+    /// Its time is over.
+    Late,
+    /// A batch is open in a lane that it does not name.
+    Lingering,
+}
+
+/// Such an abort, for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fenced {
+    /// Whose transaction it was. The id is empty where none has the producer.
+    pub key: Key,
+    /// Who had begun it.
+    pub producer: TransactionProducer,
+    /// Why.
+    pub cause: Cause,
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Transactions {
@@ -56,6 +78,7 @@ pub struct Transactions {
     /// Open in a lane, of producers that no id has.
     orphans: Vec<StoredTransaction>,
     rows: Vec<KeptRow>,
+    fenced: Vec<Fenced>,
 }
 
 impl Transactions {
@@ -134,7 +157,7 @@ impl Transactions {
                 // It did not hear the answer.
                 _ if is_before && !known.fences => return Ok(current),
                 State::Open => {
-                    self.fence(key, known, request.producer, now);
+                    self.fence(key, known, request.producer, Cause::Replaced, now);
                     return Err(Refusal::Ending);
                 }
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
@@ -220,9 +243,11 @@ impl Transactions {
         key: Key,
         mut stored: StoredTransaction,
         before: Option<TransactionProducer>,
+        cause: Cause,
         now: Now,
     ) {
         let current = stored.producer.unwrap_or_default();
+        self.fenced.push(Fenced { key: key.clone(), producer: current, cause });
         let epoch = (current.epoch + 1).min(i16::MAX.into());
         (stored.producer, stored.before, stored.fences) =
             (Some(TransactionProducer { epoch, ..current }), before, true);
@@ -252,6 +277,7 @@ impl Transactions {
             return;
         }
         let Some(mut stored) = known else {
+            self.fenced.push(Fenced { key: (tenant, String::new()), producer, cause: Cause::Lingering });
             let (producer, state) = (Some(producer), State::Aborting.into());
             self.orphans.push(StoredTransaction {
                 producer,
@@ -266,7 +292,7 @@ impl Transactions {
         }
         stored.lanes.push(lane);
         let before = if stored.fences { stored.before } else { stored.producer };
-        self.fence((tenant, stored.id.clone()), stored, before, now);
+        self.fence((tenant, stored.id.clone()), stored, before, Cause::Lingering, now);
     }
 
     fn of_tenant(&self, tenant: TenantId) -> impl Iterator<Item = &StoredTransaction> {
@@ -317,7 +343,7 @@ impl Transactions {
         for key in late.collect::<Vec<Key>>() {
             if let Some(stored) = self.all.get(&key).cloned() {
                 let before = stored.producer;
-                self.fence(key, stored, before, now);
+                self.fence(key, stored, before, Cause::Late, now);
             }
         }
         let expired = self.idle.iter().flat_map(|(tenant, ids)| {
@@ -348,6 +374,11 @@ impl Transactions {
     /// What the log is to keep of what has changed since the last call.
     pub fn take_rows(&mut self) -> Vec<KeptRow> {
         std::mem::take(&mut self.rows)
+    }
+
+    /// Who was fenced since the last call.
+    pub fn take_fenced(&mut self) -> Vec<Fenced> {
+        std::mem::take(&mut self.fenced)
     }
 
     fn make_room(&mut self, tenant: TenantId) {

@@ -150,6 +150,7 @@ fn a_newer_producer_fences_the_one_before_and_aborts_what_that_left_open() {
     let old = node.init(None).unwrap();
     node.ask(old, publishes(0));
     assert_eq!(node.init(None), Err(Refusal::Ending));
+    assert_eq!(node.table.take_fenced(), [Fenced { key: key(), producer: old, cause: Cause::Replaced }]);
     assert_eq!(node.ask(old, Ask::Commit(true)), Refusal::Fenced);
     let ended = node.finish();
     assert_eq!((ended.state(), ended.fences, ended.producer.unwrap().epoch), (State::Aborting, true, 1));
@@ -168,6 +169,7 @@ fn one_that_is_left_open_is_aborted_in_time_and_its_producer_may_begin_anew() {
     node.ask(producer, publishes(1));
     assert_eq!(node.table.take_decided(), []);
     node.wait(1);
+    assert_eq!(node.table.take_fenced(), [Fenced { key: key(), producer, cause: Cause::Late }]);
     assert_eq!(node.finish().state(), State::Aborting, "its time counts from its beginning");
     assert_eq!(node.ask(producer, Ask::Commit(true)), Refusal::Fenced);
     let next = node.init(Some(producer)).unwrap();
@@ -213,4 +215,6 @@ fn a_batch_that_came_after_its_marker_is_aborted_at_the_second_report() {
     [lingers(2), lingers(2)].into_iter().for_each(|ask| assert_eq!(node.ask(unknown, ask), DONE));
     let ended = node.finish();
     assert_eq!((ended.producer, ended.number, ended.lanes), (Some(unknown), 0, vec![lane(2)]));
+    let fenced: Vec<_> = node.table.take_fenced().iter().map(|one| (one.producer, one.cause)).collect();
+    assert_eq!(fenced, [(producer, Cause::Lingering), (unknown, Cause::Lingering)]);
 }

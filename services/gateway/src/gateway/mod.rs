@@ -16,6 +16,7 @@ pub(crate) mod silent_nodes;
 pub(crate) mod stream_counts;
 pub(crate) mod subscriber_places;
 pub(crate) mod surroundings;
+pub(crate) mod transaction_log;
 pub(crate) mod unreached_addresses;
 pub(crate) mod used_keys;
 pub(crate) mod world_notes;
@@ -48,6 +49,7 @@ use self::silent_nodes::SilentNodes;
 use self::stream_counts::StreamCounts;
 use self::subscriber_places::SubscriberPlaces;
 use self::surroundings::Surroundings;
+use self::transaction_log::TransactionLog;
 use self::unreached_addresses::UnreachedAddresses;
 use self::used_keys::UsedKeys;
 use self::world_notes::WorldNotes;
@@ -142,6 +144,7 @@ struct Inner {
     gap_holders: GapHolders,
     coordinators: Coordinators,
     group_outlooks: Outlooks,
+    transaction_log: TransactionLog,
 }
 
 /// The gateway of a node, on whose behalf it acts, and for which call. Cheap to clone.
@@ -179,6 +182,7 @@ impl Gateway {
             gap_holders: GapHolders::default(),
             coordinators,
             group_outlooks: Outlooks::default(),
+            transaction_log: TransactionLog::default(),
         };
         Self(Arc::new(inner), Caller::Nobody, None)
     }
@@ -335,6 +339,11 @@ impl Gateway {
     /// When this region's shards grew.
     pub(crate) fn shard_ages(&self) -> &ShardAges {
         &self.0.shard_ages
+    }
+
+    /// Where it is said why producers of transactions are refused or fenced.
+    pub(crate) fn transaction_log(&self) -> &TransactionLog {
+        &self.0.transaction_log
     }
 
     /// What is noted for the view of the whole cluster.

@@ -18,14 +18,20 @@ impl Guest {
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        self.transact_if_allowed(request).await.map_err(|error| self.0.publishes.refused(error))
+        let id = (!only_looks(&request)).then(|| request.id.clone());
+        let answer = self.transact_if_allowed(request).await;
+        if let (Some(id), Ok(gateway)) = (id, self.0.publishes.begin()) {
+            let principal = self.principal().map(ToString::to_string).unwrap_or_default();
+            gateway.transaction_log().answered(&id, &principal, &answer);
+        }
+        answer.map_err(|error| self.0.publishes.refused(error))
     }
 
     async fn transact_if_allowed(
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let only_looks = matches!(request.ask, Some(Ask::MovingGroup(_) | Ask::List(_)));
+        let only_looks = only_looks(&request);
         let gateway = if only_looks { self.0.looks.begin()? } else { self.0.publishes.begin()? };
         gateway.check_ready()?;
         if only_looks && !gateway.knows_transactions() {
@@ -72,4 +78,9 @@ impl Guest {
         }
         Ok(())
     }
+}
+
+/// Whether it is no producer that asks.
+fn only_looks(request: &v1::TransactionRequest) -> bool {
+    matches!(request.ask, Some(Ask::MovingGroup(_) | Ask::List(_)))
 }

@@ -104,6 +104,9 @@ impl Gateway {
         let told = change(&mut table, self.now());
         let rows = table.take_rows();
         let ticket = (!rows.is_empty()).then(|| coordinator.keeper.keep(rows));
+        for fenced in table.take_fenced() {
+            self.transaction_log().fenced(&fenced);
+        }
         for (key, decided) in table.take_decided() {
             let gateway = self.on_behalf_of(Caller::Nobody).with_incoming(None);
             tokio::spawn(gateway.end_transaction(coordinator.clone(), key, decided));

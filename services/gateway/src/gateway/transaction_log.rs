@@ -1,0 +1,117 @@
+//! Logs why producers of transactions are refused or fenced. They are told no more than a number, so this is where operators find the cause.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use meridian_coordination::transactions::{Cause, Fenced, ID_BYTES};
+use meridian_wire::{ApiError, v1};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use v1::transaction_response::Refusal;
+
+/// For so long the same is not said again of an id, and no more than so many lines are: clients ask again at once.
+const SAY_AGAIN: Duration = Duration::from_secs(60);
+const LINES: usize = 100;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct TransactionLog(Mutex<Said>);
+
+#[derive(Default)]
+struct Said {
+    since: Option<Instant>,
+    /// Of which id, and what.
+    lines: BTreeSet<(String, String)>,
+}
+
+impl TransactionLog {
+    /// Says that the coordinator has aborted a transaction.
+    pub fn fenced(&self, fenced: &Fenced) {
+        let Fenced { key: (tenant, id), producer, cause } = fenced;
+        let why = match cause {
+            Cause::Replaced => "a producer has begun anew with its transactional id",
+            Cause::Late => "it was open for longer than its transaction.timeout.ms",
+            Cause::Lingering => "a batch came after its end, or for a partition that it does not name",
+        };
+        if self.is_news(id, why) {
+            tracing::warn!(
+                tenant = tenant.0,
+                transactional_id = id.as_str(),
+                producer = producer.id,
+                epoch = producer.epoch,
+                why,
+                "a transaction is aborted, and its producer fenced"
+            );
+        }
+    }
+
+    /// Says why a producer is refused, unless it is not or only has to ask again.
+    pub fn answered(&self, id: &str, principal: &str, answer: &Result<v1::TransactionResponse, ApiError>) {
+        let why = match answer {
+            Ok(answer) => why_refused(answer.refusal()),
+            Err(error) => (!error.reason.is_passing()).then_some(error.message.as_str()),
+        };
+        let Some(why) = why else { return };
+        // It may be refused for its length.
+        let id: String = id.chars().take(ID_BYTES).collect();
+        if self.is_news(&id, why) {
+            tracing::warn!(
+                transactional_id = id.as_str(),
+                principal,
+                why,
+                "a producer of transactions is refused"
+            );
+        }
+    }
+
+    fn is_news(&self, id: &str, why: &str) -> bool {
+        let mut said = self.0.lock();
+        if said.since.is_none_or(|since| since.elapsed() >= SAY_AGAIN) {
+            *said = Said { since: Some(Instant::now()), lines: BTreeSet::new() };
+        }
+        said.lines.len() < LINES && said.lines.insert((id.to_owned(), why.to_owned()))
+    }
+}
+
+fn why_refused(refusal: Refusal) -> Option<&'static str> {
+    Some(match refusal {
+        Refusal::Unspecified | Refusal::Ending => return None,
+        Refusal::Fenced => "it is fenced: a newer producer has the id, or its transaction was aborted for it",
+        Refusal::UnknownProducer => "the id has another producer, or was forgotten as it was not used",
+        Refusal::WrongState => "no transaction is open, or it has ended otherwise",
+        Refusal::NotOwner => "the id belongs to another principal, who used it first",
+        Refusal::TimeoutTooLong => "transaction.timeout.ms is not between 1 ms and 15 minutes",
+        Refusal::TooMuch => "this transaction, or all that are open, have too many partitions and positions",
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_wire::Reason;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_same_is_said_once_a_minute_and_not_too_much_of_all() {
+        let log = TransactionLog::default();
+        assert!(log.is_news("a", "late") && log.is_news("a", "fenced") && !log.is_news("a", "late"));
+        let others = (0..LINES).filter(|id| log.is_news(&id.to_string(), "late"));
+        assert_eq!(others.count(), LINES - 2);
+        tokio::time::advance(SAY_AGAIN).await;
+        assert!(log.is_news("a", "late"));
+    }
+
+    #[test]
+    fn nothing_is_said_of_who_only_has_to_ask_again() {
+        let log = TransactionLog::default();
+        for refusal in [Refusal::Unspecified, Refusal::Ending, Refusal::NotOwner] {
+            let mut answer = v1::TransactionResponse::default();
+            answer.set_refusal(refusal);
+            log.answered("a", "", &Ok(answer));
+        }
+        for reason in [Reason::NotReady, Reason::InvalidArgument] {
+            log.answered("a", "", &Err(ApiError::new(reason, reason.to_string())));
+        }
+        assert_eq!(log.0.lock().lines.len(), 2);
+    }
+}

@@ -30,6 +30,27 @@ const MEMBER_BYTES: usize = 255;
 /// What is said, by partition.
 pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<Said>>;
 
+/// The partitions of a request's topics, each with what is said of its events. A macro, as the two requests have the same fields in types of
+/// their own.
+macro_rules! said_of {
+    ($topics:expr) => {{
+        let mut all = Acknowledgements::new();
+        for topic in $topics {
+            for one in topic.partitions {
+                let said = one.acknowledgement_batches.into_iter().map(|batch| Said {
+                    first: batch.first_offset,
+                    last: batch.last_offset,
+                    verdicts: batch.acknowledge_types,
+                });
+                let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
+                all.entry(partition).or_default().extend(said);
+            }
+        }
+        all
+    }};
+}
+pub(super) use said_of;
+
 /// Whose session a request is of. Any node has sessions, whichever coordinates the group.
 pub(super) fn sharer<C: Caller>(
     caller: &C,
@@ -151,18 +172,7 @@ async fn hear<C: Caller>(
 ) -> Result<BTreeMap<TopicPartition, Result<(), Refused>>, Refused> {
     let who = sharer(session.caller(), request.group_id.as_ref(), request.member_id.as_ref())?;
     let sharing = resume(session, &who, request.share_session_epoch)?;
-    let mut all = Acknowledgements::new();
-    for topic in request.topics {
-        for one in topic.partitions {
-            let said = one.acknowledgement_batches.into_iter().map(|batch| Said {
-                first: batch.first_offset,
-                last: batch.last_offset,
-                verdicts: batch.acknowledge_types,
-            });
-            let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
-            all.entry(partition).or_default().extend(said);
-        }
-    }
+    let all = said_of!(request.topics);
     let results = acknowledge(session.caller(), &sharing, &all).await;
     if request.share_session_epoch == CLOSES {
         close(session, &sharing).await;

@@ -14,7 +14,7 @@ use meridian_types::{Lane, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep_until};
 
-use super::acknowledge::{Acknowledgements, CLOSES, OPENS, acknowledge, close, resume, sharer};
+use super::acknowledge::{Acknowledgements, CLOSES, OPENS, acknowledge, close, resume, said_of, sharer};
 use super::records::{Record, batches};
 use super::{Refused, told};
 use crate::Caller;
@@ -52,13 +52,13 @@ pub(crate) async fn share_fetch<C: Caller>(
 
 async fn answer<C: Caller>(
     session: &Session<C>,
-    mut request: ShareFetchRequest,
+    request: ShareFetchRequest,
 ) -> Result<ShareFetchResponse, Refused> {
     let (caller, epoch) = (session.caller(), request.share_session_epoch);
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let deadline = Instant::now() + wait.min(WAIT);
     let who = sharer(caller, request.group_id.as_ref(), request.member_id.as_ref())?;
-    let mut named = named(&mut request);
+    let mut named = said_of!(request.topics);
     let sharing = if epoch == OPENS {
         if named.values().any(|said| !said.is_empty()) {
             return Err(Refused::new(
@@ -100,23 +100,6 @@ async fn answer<C: Caller>(
         topics.map(|(id, all)| ShareFetchableTopicResponse::default().with_topic_id(id).with_partitions(all));
     let response = ShareFetchResponse::default().with_responses(topics.collect());
     Ok(response.with_acquisition_lock_timeout_ms(sharing.lease_ms.load(Relaxed)))
-}
-
-/// The partitions that a request names, each with what it says of its events.
-fn named(request: &mut ShareFetchRequest) -> Acknowledgements {
-    let mut all = Acknowledgements::new();
-    for topic in std::mem::take(&mut request.topics) {
-        for one in topic.partitions {
-            let said = one.acknowledgement_batches.into_iter().map(|batch| Said {
-                first: batch.first_offset,
-                last: batch.last_offset,
-                verdicts: batch.acknowledge_types,
-            });
-            let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
-            all.entry(partition).or_default().extend(said);
-        }
-    }
-    all
 }
 
 /// An answer in the making.

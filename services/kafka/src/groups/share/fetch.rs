@@ -223,10 +223,12 @@ impl<C: Caller> Fetch<'_, C> {
                 Lease { stream: stream.clone(), token, until: now + Duration::from_millis(leased.lease_ms) };
             // A node of the release before gives of all lanes.
             let asked = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
-            match asked.zip(leased.event).filter(|_| leases.is_empty() || bytes < most) {
-                Some((asked, event)) => {
-                    let record = Record::new(event, leased.tries);
-                    bytes += record.event.bytes();
+            let found = asked.zip(leased.event.map(|event| Record::new(event, leased.tries)));
+            // Also one that does not fit counts, or smaller ones would pass it.
+            bytes += found.as_ref().map_or(0, |(_, record)| record.most_bytes());
+            // As in Kafka the first one may be larger, or nobody would ever get it.
+            match found.filter(|_| leases.is_empty() || bytes <= most) {
+                Some((asked, record)) => {
                     leases.push(((asked.0, record.offset), lease));
                     records.entry(*asked).or_default().push(record);
                 }

@@ -4,9 +4,13 @@
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, Limits, stamped};
+use meridian_batch::{BatchBuilder, BatchError, Codec, Event, HEADER_BYTES, Header, Limits, stamped};
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::v1;
+
+/// The most that the format adds to an event, and to each of its headers: lengths, and how far it is from the first one of its batch.
+const AROUND_EVENT: usize = 36;
+const AROUND_HEADER: usize = 10;
 
 /// An event of a partition.
 #[derive(Debug)]
@@ -22,6 +26,11 @@ impl Record {
         let headers = headers.into_iter().map(|header| Header { key: header.key, value: header.value });
         let event = Event { key, value, headers: headers.collect(), timestamp: Timestamp(timestamp_ms) };
         Self { offset: offset.cast_signed(), tries: i16::try_from(tries).unwrap_or(i16::MAX), event }
+    }
+
+    /// The most that it takes of an answer's bytes: it may be a batch by itself.
+    pub fn most_bytes(&self) -> usize {
+        HEADER_BYTES + AROUND_EVENT + self.event.bytes() + AROUND_HEADER * self.event.headers.len()
     }
 }
 

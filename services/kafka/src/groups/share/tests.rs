@@ -269,6 +269,20 @@ async fn what_an_answer_has_no_room_for_was_not_tried() {
 }
 
 #[tokio::test]
+async fn no_event_but_the_first_goes_beyond_the_bytes_that_are_asked_for() {
+    let rig = Rig::new();
+    let session = rig.connect();
+    let large: &'static str = "x".repeat(1000).leak();
+    for (epoch, most, events) in [(0, 1500, 1), (1, 2100, 1), (2, 2500, 2)] {
+        rig.ready("orders", &[(0, 1, large), (2, 1, large), (4, 1, large), (5, 1, "small")]);
+        let answer = fetch(&session, rig.request(epoch, &["orders"], &[]).with_max_bytes(most)).await;
+        assert_eq!((given(&answer).len(), rig.settled().len()), (events, 4 - events), "{most}");
+        let bytes = answer.responses[0].partitions[0].records.as_ref().unwrap().len();
+        assert!(bytes <= most as usize, "{bytes} of {most}");
+    }
+}
+
+#[tokio::test]
 async fn streams_take_turns() {
     let rig = Rig::new();
     rig.bus.stream("parcels", 1);

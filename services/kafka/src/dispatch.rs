@@ -8,6 +8,7 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 use crate::bus::Caller;
 use crate::messages::{Garbled, framed, garbled, read};
 use crate::session::Session;
+use crate::share_v2::{known_request, known_version, with_lease};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header was read.
@@ -29,8 +30,9 @@ impl Request {
     /// # Errors
     /// It is no such message.
     pub fn read<M: Decodable>(&mut self) -> Result<M, Unanswered> {
-        let body = std::mem::take(&mut self.body);
-        read(body, self.version).map_err(|why| self.unreadable(why))
+        let body = known_request(self.key, self.version, std::mem::take(&mut self.body));
+        let version = known_version(self.key, self.version);
+        body.and_then(|body| read(body, version)).map_err(|why| self.unreadable(why))
     }
 
     /// An answer to it, as it goes over the wire.
@@ -38,12 +40,12 @@ impl Request {
     /// # Errors
     /// Its version has no room for what the answer says.
     pub fn framed(&self, answer: &impl Encodable) -> Result<BytesMut, Unanswered> {
-        let (key, version) = (self.key, self.version);
-        framed(key, version, self.correlation_id, answer).map_err(|why| Unanswered::Answer {
-            key,
-            version,
-            why,
-        })
+        let version = known_version(self.key, self.version);
+        framed(self.key, version, self.correlation_id, answer).map_err(|why| self.unsendable(why))
+    }
+
+    fn unsendable(&self, why: Garbled) -> Unanswered {
+        Unanswered::Answer { key: self.key, version: self.version, why }
     }
 
     fn unreadable(&self, why: Garbled) -> Unanswered {
@@ -79,7 +81,7 @@ pub(crate) enum Unanswered {
 macro_rules! handlers {
     ($($key:ident => $handler:path,)+) => {
         #[cfg(test)]
-        const HANDLED: &[ApiKey] = &[ApiKey::Produce, $(ApiKey::$key,)+];
+        const HANDLED: &[ApiKey] = &[ApiKey::Produce, ApiKey::ShareAcknowledge, $(ApiKey::$key,)+];
 
         /// Answers a request. None: its client wants no answer.
         ///
@@ -98,6 +100,12 @@ macro_rules! handlers {
                         produce_request::read(body, version).map_err(|why| request.unreadable(why))?;
                     let response = Box::pin(produce::produce(session, version, events)).await;
                     response.map(|response| request.framed(&response)).transpose()
+                }
+                ApiKey::ShareAcknowledge => {
+                    let asked = request.read()?;
+                    let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, asked)).await;
+                    let answer = with_lease(version, request.framed(&response)?, lease_ms);
+                    answer.map(Some).map_err(|why| request.unsendable(why))
                 }
                 $(ApiKey::$key => {
                     let asked = request.read()?;
@@ -151,7 +159,6 @@ handlers! {
     ShareGroupHeartbeat => groups::share_group_heartbeat,
     ShareGroupDescribe => groups::share_group_describe,
     ShareFetch => groups::share_fetch,
-    ShareAcknowledge => groups::share_acknowledge,
     DescribeShareGroupOffsets => groups::describe_share_group_offsets,
     AlterShareGroupOffsets => groups::alter_share_group_offsets,
     DeleteShareGroupOffsets => groups::delete_share_group_offsets,

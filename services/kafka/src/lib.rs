@@ -16,6 +16,7 @@ mod produce;
 mod produce_request;
 mod refusals;
 mod session;
+mod share_v2;
 mod topic;
 mod topics;
 mod transactions;

@@ -144,6 +144,39 @@ func TestShareMemberEnds(t *testing.T) {
 	}
 }
 
+// A member that renews its lease keeps an event for longer than the lease lasts.
+func TestShareRenew(t *testing.T) {
+	const lease = 3 * time.Second
+	ctx := limited(t)
+	us := connect(t, "us")
+	topic := create(ctx, t, us)
+	meridian(t, "queue", "create", topic, topic, "--lease", lease.String(), "--region", "us")
+	produce(ctx, t, us, numbered(topic, 0, 1)...)
+	client := sharer(t, []string{topic}, kgo.ShareMaxRecords(1), kgo.ShareMaxRecordsStrict(), kgo.FetchMaxWait(100*time.Millisecond))
+	record := read(ctx, t, client, 1)[0]
+	say := func(status kgo.AckStatus) {
+		record.Ack(status)
+		if err := client.FlushAcks(ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	other := sharer(t, []string{topic})
+	for end := time.Now().Add(2 * lease); time.Now().Before(end); {
+		say(kgo.AckRenew)
+		moment, over := context.WithTimeout(ctx, lease/10)
+		came := other.PollFetches(moment).NumRecords()
+		over()
+		if came > 0 {
+			t.Fatal("another member was given the event")
+		}
+	}
+	if left := time.Until(record.AcquisitionDeadline()); left <= 0 || left > lease {
+		t.Errorf("it has the event for %v", left)
+	}
+	say(kgo.AckAccept)
+	untilQueueHas(ctx, t, topic, 0, 0)
+}
+
 // Another region's events wait until a member reads their topic, and hold up no others meanwhile.
 func TestShareRegions(t *testing.T) {
 	const many = 10_000 // more than a queue reads ahead

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -28,6 +28,8 @@ pub(crate) struct Lease {
     /// What the bus knows it by.
     pub token: Bytes,
     pub until: Instant,
+    /// For how long it was given, and is renewed.
+    pub lasts: Duration,
 }
 
 /// What a client says of an event.
@@ -38,6 +40,8 @@ pub(crate) enum Verdict {
     Accept,
     Release,
     Reject,
+    /// It needs more time.
+    Renew,
 }
 
 /// What it says of offsets that follow each other: one of Kafka's numbers for all, or one for each.
@@ -50,7 +54,8 @@ pub(crate) struct Said {
 
 impl Said {
     fn verdicts(&self) -> Option<Vec<Verdict>> {
-        const BY_NUMBER: [Verdict; 4] = [Verdict::Gap, Verdict::Accept, Verdict::Release, Verdict::Reject];
+        const BY_NUMBER: [Verdict; 5] =
+            [Verdict::Gap, Verdict::Accept, Verdict::Release, Verdict::Reject, Verdict::Renew];
         let is_whole = self.verdicts.len() == 1 || self.verdicts.len() as u64 == self.count();
         let read = |number: &i8| BY_NUMBER.get(usize::try_from(*number).ok()?).copied();
         self.verdicts.iter().map(read).collect::<Option<_>>().filter(|_| is_whole)
@@ -162,9 +167,16 @@ impl Holding {
 
     /// The bus has heard of a lease.
     pub fn settled(&mut self, place: &Place, lease: &Lease) {
-        if self.leases.get(place) == Some(lease) {
+        if self.leases.get(place).is_some_and(|own| own.token == lease.token) {
             self.leases.remove(place);
             self.make_room(0);
+        }
+    }
+
+    /// The bus has made a lease begin anew.
+    pub fn renewed(&mut self, place: &Place, lease: &Lease, now: Instant) {
+        if let Some(own) = self.leases.get_mut(place).filter(|own| own.token == lease.token) {
+            own.until = now + own.lasts;
         }
     }
 
@@ -182,17 +194,17 @@ impl Holding {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use uuid::Uuid;
 
     use super::*;
 
     const PARTITION: TopicPartition = TopicPartition { topic: Uuid::max(), partition: 0 };
 
+    const LASTS: Duration = Duration::from_secs(30);
+
     fn holding(room: usize, offsets: &[i64], until: Instant) -> Holding {
         let mut holding = Holding::new(&Room::new(Arc::default(), room)).unwrap();
-        let lease = Lease { stream: "orders".into(), token: Bytes::new(), until };
+        let lease = Lease { stream: "orders".into(), token: Bytes::new(), until, lasts: LASTS };
         let leases: Vec<_> = offsets.iter().map(|offset| ((PARTITION, *offset), lease.clone())).collect();
         assert!(holding.keep(&leases));
         holding
@@ -215,7 +227,7 @@ mod tests {
         assert_eq!(judge(&[(3, 4, &[1]), (6, 6, &[0])]), Some(("3 Accept, 4 Accept, 6 Gap".into(), false)));
         assert_eq!(judge(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
         let bad: [(i64, i64, &[i8]); 5] =
-            [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[4]), (3, 3, &[]), (3, 6, &[1, 1])];
+            [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[5]), (3, 3, &[]), (3, 6, &[1, 1])];
         for bad in bad {
             assert_eq!(judge(&[bad]), None, "{bad:?}");
         }
@@ -225,10 +237,21 @@ mod tests {
     #[test]
     fn leases_that_are_over_go_when_their_room_is_needed() {
         let now = Instant::now();
-        let until = now + Duration::from_secs(30);
+        let until = now + LASTS;
         let mut holding = holding(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], until);
         assert_eq!([holding.may_take(1, now), holding.may_take(2, now)], [1, 0]);
         assert_eq!((holding.may_take(1, until), holding.leases.len()), (1, 2));
         assert_eq!((holding.may_take(3, until), holding.leases.len()), (3, 0));
+    }
+
+    #[test]
+    fn a_lease_that_was_renewed_is_not_over() {
+        let now = Instant::now();
+        let mut holding = holding(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], now);
+        let lease = holding.leases[&(PARTITION, 1)].clone();
+        holding.renewed(&(PARTITION, 1), &lease, now);
+        assert_eq!((holding.may_take(2, now), holding.leases.len()), (2, 1));
+        holding.settled(&(PARTITION, 1), &lease);
+        assert!(holding.leases.is_empty());
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI32, AtomicUsize};
+use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use meridian_wire::v1::settlement::Outcome;
@@ -42,6 +44,11 @@ impl<C: Caller> Sharing<C> {
     pub(super) fn new(caller: C, who: Sharer, room: &Room) -> Result<Self, ResponseError> {
         let holding = Mutex::new(Holding::new(room).ok_or(ResponseError::ShareSessionLimitReached)?);
         Ok(Self { who, holding, turn: AtomicUsize::new(0), lease_ms: USUAL_LEASE_MS.into(), caller })
+    }
+
+    /// Has answers say that leases last so long.
+    pub fn tell_lease(&self, lasts: Duration) {
+        self.lease_ms.store(i32::try_from(lasts.as_millis().max(1)).unwrap_or(i32::MAX), Relaxed);
     }
 
     /// Gives back all that it has. That try counts, as in Kafka: the event may be what ended its client.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::share_acknowledge_response::{
@@ -29,6 +31,8 @@ const MEMBER_BYTES: usize = 255;
 
 /// What is said, by partition.
 pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<Said>>;
+/// What has come of it.
+pub(super) type Results = BTreeMap<TopicPartition, Result<(), Refused>>;
 
 /// The partitions of a request's topics, each with what is said of its events. A macro, as the two requests have the same fields in types of
 /// their own.
@@ -91,7 +95,7 @@ pub(super) async fn acknowledge<C: Caller>(
     caller: &C,
     sharing: &Sharing<C>,
     all: &Acknowledgements,
-) -> BTreeMap<TopicPartition, Result<(), Refused>> {
+) -> Results {
     let lost = || {
         let message = "an event is not this member's any more: its lease was over; the queue's lease can be made longer";
         Err(Refused::new(ResponseError::InvalidRecordState, message))
@@ -102,16 +106,23 @@ pub(super) async fn acknowledge<C: Caller>(
         let result = judged.and_then(|judged| {
             for (place, lease, verdict) in judged.leases {
                 places.push(place);
-                outcomes.push((lease, outcome(verdict)));
+                let outcome = outcome(verdict, lease.lasts);
+                outcomes.push((lease, outcome));
             }
             if judged.has_strangers { lost() } else { Ok(()) }
         });
         results.insert(*partition, result);
     }
     let settled = settle(caller, &sharing.who.group, &outcomes).await;
-    let mut holding = sharing.holding.lock();
-    for ((place, (lease, _)), settled) in places.iter().zip(&outcomes).zip(settled) {
-        if settled.is_ok() {
+    let renewed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::ExtendMs(_)));
+    if let Some(shortest) = renewed.map(|(lease, _)| lease.lasts).min() {
+        sharing.tell_lease(shortest);
+    }
+    let (mut holding, now) = (sharing.holding.lock(), Instant::now());
+    for ((place, (lease, outcome)), settled) in places.iter().zip(&outcomes).zip(settled) {
+        if matches!((&settled, outcome), (Ok(true), Outcome::ExtendMs(_))) {
+            holding.renewed(place, lease, now);
+        } else if settled.is_ok() {
             holding.settled(place, lease);
         }
         let refused = match settled {
@@ -128,27 +139,28 @@ pub(super) async fn acknowledge<C: Caller>(
     results
 }
 
-fn outcome(verdict: Verdict) -> Outcome {
+fn outcome(verdict: Verdict, lasts: Duration) -> Outcome {
     let again =
         |reason: &str| Outcome::GiveBack(v1::GiveBack { reason: reason.to_owned(), ..Default::default() });
     match verdict {
         Verdict::Accept => Outcome::Done(true),
         Verdict::Release => again("its Kafka client released it"),
         Verdict::Reject => Outcome::Reject("its Kafka client rejected it".to_owned()),
+        Verdict::Renew => Outcome::ExtendMs(lasts.as_millis() as u64),
         // Every offset that is given has an event, so this one was not handled.
         Verdict::Gap => again("its Kafka client did not find it in the answer"),
     }
 }
 
-/// Answers ShareAcknowledge.
+/// Answers ShareAcknowledge. Also for how many milliseconds leases are renewed, which the message has no field for.
 pub(crate) async fn share_acknowledge<C: Caller>(
     session: &Session<C>,
-    _version: i16,
     request: ShareAcknowledgeRequest,
-) -> ShareAcknowledgeResponse {
+) -> (ShareAcknowledgeResponse, i32) {
     let heard = hear(session, request).await;
     let (error, message) = told(&heard);
-    let partitions = heard.unwrap_or_default().into_iter().map(|(partition, result)| {
+    let (results, lease_ms) = heard.unwrap_or_default();
+    let partitions = results.into_iter().map(|(partition, result)| {
         let (error, message) = told(&result);
         let data = PartitionData::default()
             .with_partition_index(partition.partition)
@@ -160,16 +172,14 @@ pub(crate) async fn share_acknowledge<C: Caller>(
     let topics = per_topic(partitions).into_iter().map(|(id, partitions)| {
         ShareAcknowledgeTopicResponse::default().with_topic_id(id).with_partitions(partitions)
     });
-    ShareAcknowledgeResponse::default()
-        .with_error_code(error)
-        .with_error_message(message)
-        .with_responses(topics.collect())
+    let response = ShareAcknowledgeResponse::default().with_error_code(error).with_error_message(message);
+    (response.with_responses(topics.collect()), lease_ms)
 }
 
 async fn hear<C: Caller>(
     session: &Session<C>,
     request: ShareAcknowledgeRequest,
-) -> Result<BTreeMap<TopicPartition, Result<(), Refused>>, Refused> {
+) -> Result<(Results, i32), Refused> {
     let who = sharer(session.caller(), request.group_id.as_ref(), request.member_id.as_ref())?;
     let sharing = resume(session, &who, request.share_session_epoch)?;
     let all = said_of!(request.topics);
@@ -177,5 +187,5 @@ async fn hear<C: Caller>(
     if request.share_session_epoch == CLOSES {
         close(session, &sharing).await;
     }
-    Ok(results)
+    Ok((results, sharing.lease_ms.load(Relaxed)))
 }

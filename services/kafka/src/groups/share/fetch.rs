@@ -33,6 +33,8 @@ const WAIT: Duration = Duration::from_secs(5);
 const TURN: Duration = Duration::from_millis(50);
 /// Clients ask again at once, whatever they are told. So who cannot be given anything is answered after this.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The bus renews for no less, and tells what is left of a lease, which may be a little less.
+const SHORTEST_LEASE: Duration = Duration::from_secs(1);
 /// Of a worker's name at the bus, what its client has chosen.
 const CLIENT_BYTES: usize = 200;
 
@@ -219,8 +221,9 @@ impl<C: Caller> Fetch<'_, C> {
         for leased in leased {
             // A copy: the lease must not hold on to the events that it came with.
             let token = leased.lease.to_vec().into();
+            let lasts = Duration::from_millis(leased.lease_ms);
             let lease =
-                Lease { stream: stream.clone(), token, until: now + Duration::from_millis(leased.lease_ms) };
+                Lease { stream: stream.clone(), token, until: now + lasts, lasts: lasts.max(SHORTEST_LEASE) };
             // A node of the release before gives of all lanes.
             let asked = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
             let found = asked.zip(leased.event.map(|event| Record::new(event, leased.tries)));
@@ -249,7 +252,7 @@ impl<C: Caller> Fetch<'_, C> {
         let is_given = room.is_some();
         if let Some(room) = room {
             self.session.hold(Box::new(room));
-            self.sharing.lease_ms.store(i32::try_from(lease_ms.max(1)).unwrap_or(i32::MAX), Relaxed);
+            self.sharing.tell_lease(Duration::from_millis(lease_ms));
             for (partition, (bytes, acquired)) in made {
                 let answer = self.of(partition);
                 (answer.records, answer.acquired_records) = (Some(bytes), acquired);

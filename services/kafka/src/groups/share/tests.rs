@@ -79,7 +79,8 @@ impl Rig {
                     Outcome::GiveBack(back) if back.untried => "untried",
                     Outcome::GiveBack(_) => "again",
                     Outcome::Reject(_) => "dead",
-                    Outcome::ExtendMs(_) => "longer",
+                    Outcome::ExtendMs(9_000) => "longer",
+                    Outcome::ExtendMs(other) => panic!("renewed for {other} ms"),
                 };
                 queue.settled.push(format!("{} {how}", String::from_utf8_lossy(&said.lease)));
                 let is_lost = said.lease == "late";
@@ -214,6 +215,24 @@ async fn what_the_bus_did_not_hear_can_be_said_again_and_a_lost_lease_is_told() 
 }
 
 #[tokio::test]
+async fn an_event_whose_lease_is_renewed_stays_with_its_member() {
+    let rig = Rig::new();
+    let session = rig.connect();
+    rig.ready("orders", &[(0, 1, "a"), (1, 1, "late")]);
+    fetch(&session, rig.request(0, &["orders"], &[])).await;
+    let mut codes = Vec::new();
+    for (epoch, said) in (1..).zip([(0, 4), (0, 4), (0, 1), (1, 4), (1, 1)]) {
+        codes.push(acknowledged(&fetch(&session, rig.request(epoch, &["orders"], &[said])).await));
+    }
+    let lost = ResponseError::InvalidRecordState.code();
+    assert_eq!(codes, [0, 0, 0, lost, lost]);
+    assert_eq!(rig.settled(), ["a longer", "a longer", "a done", "late longer"]);
+    let next =
+        ShareAcknowledgeRequest::default().with_group_id(Some(mails())).with_member_id(Some("one".into()));
+    assert_eq!(share_acknowledge(&session, next.with_share_session_epoch(6)).await.1, 9_000);
+}
+
+#[tokio::test]
 async fn leases_are_given_back_when_their_session_ends_or_its_connection() {
     let rig = Rig::new();
     let (session, other) = (rig.connect(), rig.connect());
@@ -221,7 +240,7 @@ async fn leases_are_given_back_when_their_session_ends_or_its_connection() {
     fetch(&session, rig.request(0, &["orders"], &[])).await;
     let close =
         ShareAcknowledgeRequest::default().with_group_id(Some(mails())).with_member_id(Some("one".into()));
-    let closed = share_acknowledge(&other, 1, close.with_share_session_epoch(-1)).await;
+    let (closed, _) = share_acknowledge(&other, close.with_share_session_epoch(-1)).await;
     assert_eq!((closed.error_code, rig.settled()), (0, vec!["a again".to_owned()]));
     rig.ready("orders", &[(1, 1, "b")]);
     fetch(&session, rig.request(0, &["orders"], &[])).await;

@@ -148,3 +148,24 @@ func committed(ctx context.Context, t *testing.T, admin *kadm.Client, topic stri
 	at, _ := all.Lookup(topic, 0)
 	return at
 }
+
+// The internal topic is listed as that, is empty, and stays as it is.
+func TestInternalTopic(t *testing.T) {
+	const topic = "__consumer_offsets"
+	ctx := limited(t)
+	client := connect(t, "us")
+	admin := kadm.NewClient(client)
+	if topics, err := admin.ListTopicsWithInternal(ctx); err != nil || !topics[topic].IsInternal {
+		t.Errorf("%+v %v", topics[topic], err)
+	}
+	ends, err := admin.ListEndOffsets(ctx, topic)
+	if end, isThere := ends.Lookup(topic, 0); err != nil || !isThere || end.Err != nil || end.Offset != 0 {
+		t.Errorf("%+v %v", ends, err)
+	}
+	if configs, err := admin.DescribeTopicConfigs(ctx, topic); err != nil || len(configs) != 1 || configs[0].Err != nil {
+		t.Errorf("%+v %v", configs, err)
+	}
+	refused(t, client.ProduceSync(ctx, &kgo.Record{Topic: topic}).FirstErr(), kerr.InvalidTopicException)
+	deleted, _ := admin.DeleteTopic(ctx, topic)
+	refused(t, deleted.Err, kerr.TopicAuthorizationFailed)
+}

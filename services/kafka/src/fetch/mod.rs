@@ -22,8 +22,8 @@ use crate::fetch::gathering::{Gathering, Held, Part};
 use crate::fetch::request::{Terms, asked};
 use crate::fetch_sessions::{Called, Place, Sessions, Told, Wish};
 use crate::session::Session;
-use crate::topic::find;
 use crate::topic::names::{self, Topic};
+use crate::topic::{find, internal};
 
 /// What is there and could not be read is tried again after this.
 const AGAIN: Duration = Duration::from_millis(50);
@@ -101,13 +101,16 @@ fn part(topic: &Topic, partition: i32, wish: &Wish) -> Result<Part, ResponseErro
         return Err(ResponseError::FencedLeaderEpoch);
     }
     let from = u64::try_from(wish.offset).map_err(|_| ResponseError::OffsetOutOfRange)?;
+    if topic.is_internal() && from > 0 {
+        return Err(ResponseError::OffsetOutOfRange);
+    }
     Ok(Part::new(topic.clone(), lane, Offset(from), usize::try_from(wish.max_bytes).unwrap_or(0)))
 }
 
 /// Reads until there is enough, or the client waits no longer.
 async fn gather<C: Caller>(caller: &C, gathering: &mut Gathering, least_bytes: usize, deadline: Instant) {
     loop {
-        let reading = caller.read(gathering.ask());
+        let reading = internal::read(caller, gathering.ask());
         let given = if gathering.is_empty() {
             reading.await
         } else {
@@ -130,7 +133,7 @@ async fn gather<C: Caller>(caller: &C, gathering: &mut Gathering, least_bytes: u
             if gathering.is_stuck() {
                 sleep(AGAIN).await;
             } else {
-                caller.until_grown(&gathering.awaited()).await;
+                caller.until_grown(&internal::of_the_bus(gathering.awaited())).await;
             }
         };
         if timeout_at(deadline, more).await.is_err() {

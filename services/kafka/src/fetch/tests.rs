@@ -178,3 +178,13 @@ async fn in_a_session_every_partition_has_its_turn() {
     let stale = request("orders", &[]).with_session_id(session).with_session_epoch(3);
     assert_eq!(client.fetch(stale).await.error_code, ResponseError::InvalidFetchSessionEpoch.code());
 }
+
+#[tokio::test(start_paused = true)]
+async fn of_the_internal_topic_nothing_comes_after_the_wait() {
+    let (client, begun) = (Client::new(), Instant::now());
+    let got = client.got(request("__consumer_offsets", &[(0, 0)])).await;
+    assert_eq!(got, [Got { partition: 0, error: None, end: 0, offsets: vec![] }]);
+    assert!(begun.elapsed() >= Duration::from_secs(10));
+    let ahead = client.got(request("__consumer_offsets", &[(0, 1)])).await;
+    assert_eq!(ahead[0].error, Some(ResponseError::OffsetOutOfRange));
+}

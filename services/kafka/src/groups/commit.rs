@@ -93,7 +93,8 @@ impl<'a> Asked<'a> {
         let group = session.groups().find(&name);
         let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, Positions>::new(), Vec::new());
         for ((topic, found), lanes) in request.topics.iter().zip(found).zip(lanes) {
-            let Ok(found) = found else { continue };
+            // In the internal topic there is nothing to have read. Who has it by a pattern commits it with the others, and must not fail.
+            let Some(found) = found.as_ref().ok().filter(|found| !found.is_internal()) else { continue };
             let stream = found.stream();
             let all = by_stream.entry(stream.id).or_insert_with(|| Positions {
                 stream: stream.id,

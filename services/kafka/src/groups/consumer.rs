@@ -118,7 +118,9 @@ async fn hear<C: Caller>(
     let (mut topics, mut may_read) = (BTreeMap::new(), HashSet::new());
     for name in all {
         let topic = names::meant(name, |stream| caller.known(stream));
-        if let Some(topic) = topic.filter(|topic| guest.streams.contains_key(&topic.stream().id)) {
+        if let Some(topic) =
+            topic.filter(|topic| topic.is_internal() || guest.streams.contains_key(&topic.stream().id))
+        {
             topics.insert(topic.id(), topic.stream().partitions.cast_signed());
             may_read.insert(name);
         }

@@ -21,8 +21,8 @@ use super::text;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
 use crate::session::Session;
-use crate::topic::find;
 use crate::topic::names::Topic;
+use crate::topic::{find, internal};
 use crate::{Caller, refusals, transactions};
 
 /// A topic of which somebody wants to know where to go on.
@@ -176,11 +176,12 @@ async fn fetch<C: Caller>(
     };
     let topics = wanted.iter().map(|wanted| find::by_name(caller, &wanted.name)).collect();
     let topics: Vec<Result<Topic, ApiError>> = at_once(topics).await;
+    let of_the_bus = topics.iter().flatten().filter(|topic| !topic.is_internal());
     let streams: BTreeMap<StreamId, &str> =
-        topics.iter().flatten().map(|topic| (topic.stream().id, topic.stream().name.as_str())).collect();
+        of_the_bus.map(|topic| (topic.stream().id, topic.stream().name.as_str())).collect();
     let groups = at_once(streams.values().map(|stream| get(caller, stream, &name.name)).collect()).await;
     let mut by_stream: BTreeMap<StreamId, Result<BTreeMap<Lane, v1::CommittedLane>, ApiError>> =
-        BTreeMap::new();
+        BTreeMap::from([(internal::ID, Ok(BTreeMap::new()))]);
     for (stream, group) in streams.into_keys().zip(groups) {
         if let Err(error) = &group
             && error.reason.is_passing()

@@ -103,6 +103,9 @@ async fn forget<C: Caller>(
 ) -> Result<(), ResponseError> {
     let caller = session.caller();
     let topic = find::by_name(caller, topic).await.map_err(|error| refusals::error(&error))?;
+    if topic.is_internal() {
+        return Ok(());
+    }
     if let Some(group) = session.groups().find(name) {
         if group.reads(topic.stream().id) {
             return Err(ResponseError::GroupSubscribedToTopic);

@@ -98,6 +98,7 @@ pub(super) async fn guest<C: Caller>(
     let before = session.groups().find(group).and_then(|group| group.read_by(member));
     let is_known = |stream: &StreamId| before.as_ref().is_some_and(|before| before.contains_key(stream));
     let wanted = topics.iter().filter_map(|topic| names::meant(topic, |stream| caller.known(stream)));
+    let wanted = wanted.filter(|topic| !topic.is_internal());
     let mut streams: BTreeMap<StreamId, StreamName> =
         wanted.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
     let new: Vec<(StreamId, String)> = streams

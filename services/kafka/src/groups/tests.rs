@@ -319,6 +319,31 @@ async fn a_member_has_what_its_pattern_matches_and_it_may_read() {
 }
 
 #[tokio::test]
+async fn a_pattern_matches_the_internal_topic_and_the_bus_hears_nothing_of_it() {
+    let rig = Rig::new();
+    let joins = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(id("billing"))
+        .with_member_id(text("m"))
+        .with_rebalance_timeout_ms(1000)
+        .with_topic_partitions(Some(Vec::new()))
+        .with_subscribed_topic_regex(Some(text("orders|__.*")));
+    let heard = consumer_group_heartbeat(&rig.session, 1, joins).await;
+    let has = heard.assignment.unwrap().topic_partitions;
+    let has = has.iter().map(|own| by_id(rig.session.caller(), own.topic_id).unwrap().name());
+    assert_eq!(has.collect::<Vec<_>>(), ["__consumer_offsets", "orders"]);
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(TopicName(text("__consumer_offsets")))
+        .with_partitions(vec![OffsetCommitRequestPartition::default()]);
+    let commit = OffsetCommitRequest::default()
+        .with_group_id(id("billing"))
+        .with_member_id(text("m"))
+        .with_generation_id_or_member_epoch(heard.member_epoch)
+        .with_topics(vec![topic]);
+    assert_eq!(offset_commit(&rig.session, 9, commit).await.topics[0].partitions[0].error_code, 0);
+    assert!(!rig.bus.called().iter().any(|path| path.ends_with("/Commit")));
+}
+
+#[tokio::test]
 async fn a_transaction_is_refused_positions_of_a_group_that_works_elsewhere() {
     use kafka_protocol::messages::TxnOffsetCommitRequest;
     use kafka_protocol::messages::txn_offset_commit_request::{

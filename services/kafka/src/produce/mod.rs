@@ -30,6 +30,7 @@ use tokio::task::coop::unconstrained;
 use crate::bus::{Caller, Publish, Published, StreamView};
 use crate::refusals;
 use crate::session::Session;
+use crate::topic::internal;
 use crate::topic::names::{self, Topic};
 
 pub(crate) use producer_id::init_producer_id;
@@ -108,6 +109,9 @@ fn find<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic, Refusal> 
         // Nobody is asked: requests that come meanwhile would pass this one. The client sends it again.
         Refusal::new(ResponseError::UnknownTopicOrPartition, format!("this node knows no topic {name}"))
     })?;
+    if topic.is_internal() {
+        return Err(Refusal::new(ResponseError::InvalidTopicException, internal::ONLY_READ.to_owned()));
+    }
     if !topic.is_own() {
         let (stream, region) = (&topic.stream().name, &topic.writer().region);
         let message = format!(

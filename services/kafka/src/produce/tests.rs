@@ -75,6 +75,8 @@ async fn what_cannot_be_stored_is_refused_by_itself() {
     let elsewhere = &response.responses[0].partition_responses[0];
     assert_eq!(elsewhere.error_code, ResponseError::InvalidTopicException.code());
     assert!(elsewhere.error_message.as_ref().unwrap().ends_with("publish to topic orders"));
+    let internal = Some(ResponseError::InvalidTopicException);
+    assert_eq!(told(&caller, one("__consumer_offsets")).await, [(0, internal, -1)]);
     let acks = Some(ResponseError::InvalidRequiredAcks);
     assert_eq!(told(&caller, one("orders").with_acks(2)).await, [(0, acks, -1)]);
 }

@@ -4,6 +4,7 @@ use meridian_types::{Origin, StreamId};
 use meridian_wire::{ApiError, Reason};
 use uuid::Uuid;
 
+use super::internal;
 use super::names::{self, Topic};
 use crate::Caller;
 
@@ -23,6 +24,9 @@ pub(crate) async fn by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, 
 /// The topic of an id: UNKNOWN_TOPIC_ID where there is none.
 pub(crate) fn by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
     let (stream, origin) = names::read_id(id)?;
+    if stream == internal::ID {
+        return names::meant(internal::NAME, |stream| caller.known(stream)).filter(|topic| topic.id() == id);
+    }
     by_lane(caller, stream, origin)
 }
 

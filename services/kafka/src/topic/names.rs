@@ -13,6 +13,7 @@ use meridian_types::limits::NAME_BYTES;
 use meridian_types::{Lane, Origin, Partition, RegionName, StreamId, StreamName};
 use uuid::Uuid;
 
+use super::internal;
 use crate::{Names, StreamView, Writer};
 
 /// A topic: the lanes of a stream that one region writes.
@@ -34,6 +35,16 @@ impl Topic {
         Self::written(stream, |writer| writer.origin == origin)
     }
 
+    /// See [`internal`].
+    fn internal() -> Self {
+        Self { stream: internal::stream(), writer: 0 }
+    }
+
+    /// Whether it is that one, which the bus knows nothing of.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.stream.id == internal::ID
+    }
+
     fn written(stream: Arc<StreamView>, by: impl Fn(&Writer) -> bool) -> Option<Self> {
         let writer = stream.writers.iter().position(by)?;
         Some(Self { stream, writer })
@@ -51,13 +62,13 @@ impl Topic {
 
     /// Whether this region does: nobody can publish to the others here.
     pub(crate) fn is_own(&self) -> bool {
-        self.writer == 0
+        self.writer == 0 && !self.is_internal()
     }
 
     /// Its name for Kafka's clients.
     pub(crate) fn name(&self) -> String {
         let stream = &self.stream.name;
-        if self.is_own() { stream.to_string() } else { written_in(&self.writer().region, stream) }
+        if self.writer == 0 { stream.to_string() } else { written_in(&self.writer().region, stream) }
     }
 
     /// Its id for Kafka's clients. Whoever writes on after a restore has another one, and so has a stream that was made anew.
@@ -119,16 +130,26 @@ pub(crate) fn meant(name: &str, known: impl Fn(&str) -> Option<Arc<StreamView>>)
                 .filter(|topic| !topic.is_own())
         })
     };
-    known(name).and_then(Topic::own).or_else(others)
+    known(name)
+        .and_then(Topic::own)
+        .or_else(others)
+        .or_else(|| (name == internal::NAME).then(Topic::internal))
 }
 
-/// The names of [`all`] alone, in no order, and some perhaps twice.
+/// The names of [`listed`] alone, in no order, and some perhaps twice.
 pub(crate) fn of(seen: &Names) -> impl Iterator<Item = String> {
     let all = seen.streams.iter().flat_map(|stream| {
         let others = seen.other_regions.iter().map(|region| written_in(region, stream));
         others.chain([stream.to_string()])
     });
-    all.filter(|name| name.len() <= NAME_BYTES)
+    all.filter(|name| name.len() <= NAME_BYTES).chain([internal::NAME.to_owned()])
+}
+
+/// What a client is told that asks for all topics: [`all`], and the internal one.
+pub(crate) fn listed(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
+    let mut topics = all(streams);
+    topics.entry(internal::NAME.to_owned()).or_insert_with(Topic::internal);
+    topics
 }
 
 /// All topics of some streams, by name. Those whose names would be too long for Kafka are left out.

@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
     incremental_alter_configs_response,
 };
 use kafka_protocol::protocol::StrBytes;
+use meridian_wire::v1;
 
 use super::places::{broker_id, copies};
 use super::rights::check_manages;
@@ -96,7 +97,10 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
     match asked.resource_type {
         TOPIC => {
             let topic = find::by_name(caller, named).await?;
-            let (_, settings) = stream_rows::read(caller, &topic).await?;
+            let settings = match topic.is_internal() {
+                true => v1::StreamSettings::default(),
+                false => stream_rows::read(caller, &topic).await?.1,
+            };
             Ok((settings::told(&settings, copies(&world)), !topic.is_own()))
         }
         GROUP => Ok((group_configs::told(caller, named).await?, false)),
@@ -223,7 +227,6 @@ async fn alter<C: Caller>(caller: &C, asked: &Asked, is_trial: bool) -> Result<(
 mod tests {
     use bytes::BytesMut;
     use kafka_protocol::protocol::Encodable as _;
-    use meridian_wire::v1;
 
     use super::*;
     use crate::fake::FakeBus;

@@ -49,7 +49,7 @@ async fn tell<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> 
     let is_all = request.topics.as_ref().is_none_or(|topics| version == 0 && topics.is_empty());
     let mut topics = Vec::new();
     if is_all {
-        for topic in names::all(&caller.streams()).values() {
+        for topic in names::listed(&caller.streams()).values() {
             topics.push(told(topic, &world).with_topic_authorized_operations(rights.on(topic).await));
         }
     } else {
@@ -87,7 +87,7 @@ async fn bring<C: Caller>(
     let found = look_up(caller, asked).await;
     let is_missing = matches!(found, Err(ResponseError::UnknownTopicOrPartition));
     // Who reads `eu.orders` before there is a stream `orders` does not want one of that name, which would hide eu's part for good. And what
-    // Kafka keeps for itself, as `__consumer_offsets`, would never have what its readers look for.
+    // Kafka keeps for itself, as `__transaction_state`, would never have what its readers look for.
     let is_reserved = |name: &TopicName| {
         let first = name.split_once('.').map(|(first, _)| first);
         name.starts_with("__") || world.regions.iter().any(|region| Some(region.as_str()) == first)
@@ -152,6 +152,7 @@ fn told(topic: &Topic, world: &World) -> MetadataResponseTopic {
     MetadataResponseTopic::default()
         .with_name(Some(topic_name(&topic.name())))
         .with_topic_id(topic.id())
+        .with_is_internal(topic.is_internal())
         .with_partitions(partitions.collect())
 }
 
@@ -214,7 +215,7 @@ async fn page<C: Caller>(
     };
     let mut names: BTreeSet<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
     if names.is_empty() {
-        names = names::all(&caller.streams()).into_keys().collect();
+        names = names::listed(&caller.streams()).into_keys().collect();
     }
     let mut left = request.response_partition_limit.clamp(1, PARTITIONS).cast_unsigned();
     let mut answer = DescribeTopicPartitionsResponse::default();
@@ -237,6 +238,7 @@ async fn page<C: Caller>(
         left -= end.saturating_sub(from);
         let told = told
             .with_topic_id(topic.id())
+            .with_is_internal(topic.is_internal())
             .with_topic_authorized_operations(rights.on(&topic).await)
             .with_partitions((from..end).map(|partition| described(&topic, partition, &world)).collect());
         answer.topics.push(told);
@@ -298,7 +300,7 @@ mod tests {
         let bus = FakeBus::default();
         bus.stream("orders", 2);
         for version in 0..=13 {
-            let all = ["eu.orders 0", "orders 0"];
+            let all = ["__consumer_offsets 0", "eu.orders 0", "orders 0"];
             let none: [&str; 0] = [];
             assert_eq!(told_in(&bus, version, None).await, all);
             let of_none = told_in(&bus, version, Some(Vec::new())).await;
@@ -323,9 +325,18 @@ mod tests {
         assert_eq!(tell(&bus.caller(), 12, request).await.topics[1].error_code, 3);
         assert_eq!(told_in(&bus, 12, named()).await, ["eu.bills 3", "shop.orders 0"]);
         assert_eq!(
-            told_in(&bus, 12, Some(vec![asked("__consumer_offsets")])).await,
-            ["__consumer_offsets 3"]
+            told_in(&bus, 12, Some(vec![asked("__transaction_state")])).await,
+            ["__transaction_state 3"]
         );
+    }
+
+    #[tokio::test]
+    async fn what_is_internal_is_marked() {
+        let bus = FakeBus::default();
+        bus.stream("orders", 2);
+        let topics = tell(&bus.caller(), 12, MetadataRequest::default().with_topics(None)).await.topics;
+        assert_eq!(topics.iter().map(|topic| topic.is_internal).collect::<Vec<_>>(), [true, false, false]);
+        assert_eq!((topics[0].partitions.len(), topics[0].partitions[0].error_code), (1, 0));
     }
 
     #[tokio::test]

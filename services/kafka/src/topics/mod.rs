@@ -9,7 +9,7 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason};
 
 use crate::refusals;
-pub(crate) use crate::topic::{find, names};
+pub(crate) use crate::topic::{find, internal, names};
 
 pub(crate) mod acls;
 pub(crate) mod admin;
@@ -47,8 +47,11 @@ impl Refused {
         Self { error, message: message.into() }
     }
 
-    /// The same for changing what another region writes.
+    /// The same for changing what another region writes, or the internal topic.
     fn elsewhere(topic: &names::Topic, advice: &str) -> Self {
+        if topic.is_internal() {
+            return Self::new(ResponseError::TopicAuthorizationFailed, internal::ONLY_READ);
+        }
         let (name, region, stream) = (topic.name(), &topic.writer().region, &topic.stream().name);
         let message = format!("topic {name} is what region {region} writes of stream {stream}; {advice}");
         Self::new(ResponseError::TopicAuthorizationFailed, message)

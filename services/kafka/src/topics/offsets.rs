@@ -21,7 +21,7 @@ use meridian_wire::ApiError;
 
 use super::names::Topic;
 use super::times::Search;
-use super::{AT_ONCE, at_once, find};
+use super::{AT_ONCE, at_once, find, internal};
 use crate::session::Session;
 use crate::{Caller, Extent, Wanted, refusals};
 
@@ -133,7 +133,7 @@ async fn known<C: Caller>(
     since: Option<Timestamp>,
 ) -> Result<(Topic, Extents), ApiError> {
     let topic = find::by_name(caller, name).await?;
-    let extents = by_lane(caller.extents(topic.stream(), since).await?);
+    let extents = by_lane(internal::extents(caller, topic.stream(), since).await?);
     Ok((topic, extents))
 }
 

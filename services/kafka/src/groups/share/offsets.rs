@@ -97,8 +97,8 @@ async fn describe<C: Caller>(
     for (called, partitions) in wanted {
         let topic = names::meant(&called, |stream| caller.known(stream));
         let cursor = match &topic {
-            Some(topic) => start(caller, topic.stream(), &name).await?,
-            None => None,
+            Some(topic) if !topic.is_internal() => start(caller, topic.stream(), &name).await?,
+            _ => None,
         };
         let partitions = partitions.into_iter().map(|partition| {
             let lane = topic.as_ref().and_then(|topic| topic.lane(partition));

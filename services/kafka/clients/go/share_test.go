@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
 // sharer is a member in us of the share group that is named as its first topic.
@@ -141,6 +142,26 @@ func TestShareMemberEnds(t *testing.T) {
 	first.Close()
 	if said := meridian(t, "queue", "work", topic, topic, "--limit", "1", "--region", "us", "--", "sh", "-c", "echo try $MERIDIAN_TRY"); !strings.Contains(said, "try 2") {
 		t.Errorf("the worker says %s", said)
+	}
+}
+
+// What is set for a group before it reads anything counts once it does.
+func TestShareConfiguredFirst(t *testing.T) {
+	ctx := limited(t)
+	us := connect(t, "us")
+	topic := create(ctx, t, us)
+	request := kmsg.NewPtrIncrementalAlterConfigsRequest()
+	request.Resources = []kmsg.IncrementalAlterConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeGroupConfig,
+		ResourceName: topic,
+		Configs:      []kmsg.IncrementalAlterConfigsRequestResourceConfig{{Name: "share.record.lock.duration.ms", Value: kmsg.StringPtr("3600000")}},
+	}}
+	if answer, err := request.RequestWith(ctx, us); err != nil || answer.Resources[0].ErrorCode != 0 {
+		t.Fatalf("%+v %v", answer, err)
+	}
+	produce(ctx, t, us, numbered(topic, 0, 1)...)
+	if left := time.Until(accept(ctx, t, sharer(t, []string{topic}), 1)[0].AcquisitionDeadline()); left < 59*time.Minute {
+		t.Errorf("it has the event for %v", left)
 	}
 }
 

@@ -25,7 +25,8 @@ pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use remove::{delete_groups, offset_delete};
 pub(crate) use share::{
     alter_share_group_offsets, change_queues, delete_share_group_offsets, describe_share_group_offsets,
-    settings_of_queues, share_acknowledge, share_fetch, share_group_describe, share_group_heartbeat,
+    first_queue, settings_of_queues, share_acknowledge, share_fetch, share_group_describe,
+    share_group_heartbeat,
 };
 pub(crate) use transactional::txn_offset_commit;
 

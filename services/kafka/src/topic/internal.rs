@@ -12,6 +12,8 @@ use crate::{Caller, Extent, Given, StreamView, Wanted, Writer};
 
 /// Its name, unless a stream has that.
 pub(crate) const NAME: &str = "__consumer_offsets";
+/// A stream of the bus, without events. Its queues keep the settings of share groups that had no other queue when they were configured.
+pub(crate) const PRESETS: &str = "__share_group_state";
 /// No stream of the bus has this id.
 pub(crate) const ID: StreamId = StreamId(0);
 /// Its one partition.

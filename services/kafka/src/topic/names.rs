@@ -45,6 +45,11 @@ impl Topic {
         self.stream.id == internal::ID
     }
 
+    /// Whether tools and clients are to pass over it, unless they are asked for it.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.is_internal() || self.stream.name.as_str() == internal::PRESETS
+    }
+
     fn written(stream: Arc<StreamView>, by: impl Fn(&Writer) -> bool) -> Option<Self> {
         let writer = stream.writers.iter().position(by)?;
         Some(Self { stream, writer })

@@ -1,7 +1,4 @@
 //! A share group's configuration as Kafka has it, and the settings of its queues.
-//!
-//! A queue is of a stream, and a group's configuration names none. So nothing can be kept for a queue that is not there yet, and what would have
-//! to be is refused.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
@@ -9,7 +6,7 @@ use meridian_wire::v1;
 
 use super::Refused;
 use super::settings::{DELETE, Kind, SET, Told};
-use crate::groups::{change_queues, settings_of_queues};
+use crate::groups::{change_queues, first_queue, settings_of_queues};
 use crate::{Caller, group_ids};
 
 const RESET: &str = "share.auto.offset.reset";
@@ -66,14 +63,20 @@ pub(super) async fn alter<C: Caller>(
     }
     let name = group_ids::name_of(id)?;
     let mut queues = settings_of_queues(caller, name.as_str()).await?;
-    if queues.is_empty() && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0)
-    {
-        return Err(invalid(format!(
-            "share group {id} reads no topic yet: start a member first, or use `meridian queue create STREAM {name}`"
-        )));
-    }
     if is_trial {
         return Ok(());
+    }
+    if queues.is_empty() && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0)
+    {
+        let first = first_queue(caller).await.map_err(|mut error| {
+            error.message = format!(
+                "share group {id} reads no topic yet, and its settings cannot be kept until then; start a member first, or use \
+                 `meridian queue create STREAM {name}`: {}",
+                error.message
+            );
+            error
+        });
+        queues.push(first?);
     }
     queues.iter_mut().for_each(|(_, settings)| wanted.write(settings));
     change_queues(caller, name.as_str(), queues).await.map_err(Refused::of_settings)

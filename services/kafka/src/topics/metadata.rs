@@ -152,7 +152,7 @@ fn told(topic: &Topic, world: &World) -> MetadataResponseTopic {
     MetadataResponseTopic::default()
         .with_name(Some(topic_name(&topic.name())))
         .with_topic_id(topic.id())
-        .with_is_internal(topic.is_internal())
+        .with_is_internal(topic.is_hidden())
         .with_partitions(partitions.collect())
 }
 
@@ -238,7 +238,7 @@ async fn page<C: Caller>(
         left -= end.saturating_sub(from);
         let told = told
             .with_topic_id(topic.id())
-            .with_is_internal(topic.is_internal())
+            .with_is_internal(topic.is_hidden())
             .with_topic_authorized_operations(rights.on(&topic).await)
             .with_partitions((from..end).map(|partition| described(&topic, partition, &world)).collect());
         answer.topics.push(told);

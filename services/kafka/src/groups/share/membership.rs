@@ -13,11 +13,12 @@ use kafka_protocol::messages::{
 use meridian_types::StreamName;
 use uuid::Uuid;
 
+use super::settings::{change_queues, preset};
 use super::{Refused, told};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::members::{Member, Profile};
-use crate::groups::bus_groups::{get, queues};
+use crate::groups::bus_groups::{either, queues};
 use crate::groups::{kept, rights, text};
 use crate::session::Session;
 use crate::topic::{find, names};
@@ -86,7 +87,7 @@ async fn hear<C: Caller>(
         };
         let is_new = has.insert(topic.id(), topic.stream().partitions.cast_signed()).is_none();
         if is_new && !before.has.contains_key(&topic.id()) {
-            check_no_group(caller, &topic.stream().name, &name).await?;
+            prepare_queue(caller, &topic.stream().name, &name).await?;
         }
     }
     let rack = request.rack_id.as_deref().map(kept).or(before.rack);
@@ -101,9 +102,16 @@ async fn hear<C: Caller>(
     Ok((epoch, (epoch != knows || said.is_some()).then_some(has)))
 }
 
-/// Here a client shows what it is told; of a fetch that is refused it shows the number alone.
-async fn check_no_group<C: Caller>(caller: &C, stream: &StreamName, name: &GroupName) -> Result<(), Refused> {
-    if get(caller, stream.as_str(), &name.name).await?.is_none() {
+/// Makes a stream's queue where the group has settings for it: the first fetch would make it with the usual ones. And refuses the name of a
+/// consumer group: here a client shows what it is told, and of a fetch that is refused the number alone.
+async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupName) -> Result<(), Refused> {
+    let Some(group) = either(caller, stream.as_str(), &name.name).await? else {
+        if let Some(settings) = preset(caller, &name.name).await? {
+            change_queues(caller, name.name.as_str(), vec![(stream.to_string(), settings)]).await?;
+        }
+        return Ok(());
+    };
+    if group.queue.is_some() {
         return Ok(());
     }
     let message = format!("{} is a consumer group of {stream}: give the share group another name", name.name);

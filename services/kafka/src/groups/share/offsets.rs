@@ -25,6 +25,7 @@ use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use uuid::Uuid;
 
+use super::settings::preset;
 use super::{Refused, has_members, told};
 use crate::coordinator::GroupName;
 use crate::groups::bus_groups::{delete_on, queue, queues, stream_of, stream_ref};
@@ -89,7 +90,7 @@ async fn describe<C: Caller>(
         None => {
             let queues = queues(caller, name.name.as_str()).await?;
             let streams: Vec<_> = queues.iter().filter_map(|queue| caller.known(stream_of(queue))).collect();
-            let all = names::all(&streams).into_iter();
+            let all = names::all(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
             all.map(|(name, topic)| (TopicName(text(name)), partitions_of(&topic).collect())).collect()
         }
     };
@@ -142,7 +143,9 @@ async fn begin_at<C: Caller>(
     let (stream, group) = (Some(stream_ref(stream.name.as_str())), name.name.to_string());
     let cursor = cursor.to_bytes().into();
     if before.is_none() {
-        let request = v1::PutQueueRequest { stream, group, start_cursor: Some(cursor), ..Default::default() };
+        let settings = preset(caller, &name.name).await?;
+        let request =
+            v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
         let _: v1::PutQueueResponse = caller.call("/meridian.v1.QueueService/PutQueue", request).await?;
     } else {
         let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor)) });

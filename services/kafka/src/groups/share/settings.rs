@@ -1,10 +1,17 @@
 //! The settings of a share group's queues, for whoever configures the group.
+//!
+//! A queue is of a stream, and a group's configuration names none. So what is set before there is any waits in a queue of [`PRESETS`], and
+//! the group's new queues begin with that.
 
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
 use crate::groups::bus_groups::{queue, queues, stream_of, stream_ref};
+use crate::topic::internal::PRESETS;
+
+/// How long it is waited until all nodes have heard of that stream.
+const PATIENCE_MS: u64 = 2000;
 
 /// Of each queue of a name that the client may see: its stream, and its settings.
 ///
@@ -39,4 +46,39 @@ pub(crate) async fn change_queues<C: Caller>(
         let _: v1::PutQueueResponse = caller.call("/meridian.v1.QueueService/PutQueue", request).await?;
     }
     Ok(())
+}
+
+/// The queue that keeps the settings of a group without any, for [`change_queues`]. Its stream is made if it is not there.
+///
+/// # Errors
+/// Those of `CreateStream`.
+pub(crate) async fn first_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
+    if caller.known(PRESETS).is_none() {
+        let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
+        let request =
+            v1::CreateStreamRequest { stream: Some(stream_ref(PRESETS)), settings, timeout_ms: PATIENCE_MS };
+        let _: v1::CreateStreamResponse =
+            caller.call("/meridian.v1.StreamService/CreateStream", request).await?;
+    }
+    Ok((PRESETS.to_owned(), v1::QueueSettings::default()))
+}
+
+/// What a new queue of a group begins with; none: nothing was set that the client may see.
+///
+/// # Errors
+/// The bus does not answer now.
+pub(super) async fn preset<C: Caller>(
+    caller: &C,
+    name: &StreamName,
+) -> Result<Option<v1::QueueSettings>, ApiError> {
+    if caller.known(PRESETS).is_none() {
+        return Ok(None);
+    }
+    let kept = match queue(caller, PRESETS, name).await {
+        Ok(kept) => kept.and_then(|kept| kept.queue),
+        Err(error) if error.reason.is_passing() => return Err(error),
+        Err(_) => None,
+    };
+    // Each queue has dead letters of its own.
+    Ok(kept.map(|kept| v1::QueueSettings { dead_letters: String::new(), ..kept }))
 }

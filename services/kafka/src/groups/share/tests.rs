@@ -356,6 +356,34 @@ async fn a_member_has_all_partitions_and_keeps_its_group_from_being_deleted() {
 }
 
 #[tokio::test]
+async fn a_queue_begins_with_what_was_set_before_it_was_there() {
+    let rig = Rig::new();
+    let queues = Arc::<Mutex<std::collections::BTreeMap<String, v1::QueueSettings>>>::default();
+    let bus = rig.bus.clone();
+    rig.bus.on("/meridian.v1.StreamService/CreateStream", move |request: v1::CreateStreamRequest| {
+        bus.stream(&request.stream.unwrap().stream, 1);
+        Ok(v1::CreateStreamResponse::default())
+    });
+    let kept = queues.clone();
+    rig.bus.on("/meridian.v1.QueueService/PutQueue", move |request: v1::PutQueueRequest| {
+        kept.lock().insert(request.stream.unwrap().stream, request.settings.unwrap());
+        Ok(v1::PutQueueResponse::default())
+    });
+    let kept = queues.clone();
+    rig.bus.on("/meridian.v1.GroupService/GetGroup", move |request: v1::GetGroupRequest| {
+        let queue = kept.lock().get(&request.stream.unwrap().stream).cloned();
+        let group = queue.map(|queue| v1::Group { queue: Some(queue), ..Default::default() });
+        Ok(v1::GetGroupResponse { group })
+    });
+    let (stream, usual) = first_queue(&rig.bus.caller()).await.unwrap();
+    assert!(rig.topic(&stream).is_hidden());
+    let set = v1::QueueSettings { lease_ms: 15_000, dead_letters: "its own".into(), ..usual };
+    change_queues(&rig.bus.caller(), "mails", vec![(stream, set)]).await.unwrap();
+    assert_eq!(beat(&rig.connect(), "mails", 0).await.error_code, 0);
+    assert_eq!(queues.lock()["orders"], v1::QueueSettings { lease_ms: 15_000, ..Default::default() });
+}
+
+#[tokio::test]
 async fn one_partition_is_moved_and_the_others_stay() {
     let rig = Rig::new();
     let session = rig.connect();

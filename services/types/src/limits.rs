@@ -1,6 +1,7 @@
 //! The limits of the interface, each with an error that names it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The largest event: key, value and headers together, in bytes. A stream may take larger ones: [`event_bytes`].
 pub const EVENT_BYTES: usize = 1024 * 1024;
@@ -24,6 +25,8 @@ pub const SHARDS: u16 = 1024;
 pub const DEFAULT_SHARDS: u16 = 16;
 /// The most lanes in a cursor: partitions times origins, with room for incarnations.
 pub const CURSOR_LANES: usize = 64 * 1024;
+/// The longest that a publisher has an answer wait for other regions: a connection without answers is replaced.
+pub const REGIONS_WITHIN: Duration = Duration::from_secs(30);
 
 /// The `max.message.bytes` of a stream with these labels, as far as a batch can have so many. None: it has none.
 pub fn message_bytes(labels: &BTreeMap<String, String>) -> Option<usize> {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Trace};
-use meridian_types::limits::BATCH_BYTES;
+use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
@@ -77,7 +77,7 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     regions: Option<u32>,
     /// How long an event waits for them, 30s at most. Past it, it is stored all the same, and the summary says how many are not there yet.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time, requires = "regions")]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = regions_within, requires = "regions")]
     regions_within: Duration,
     /// At most so many events a second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -96,6 +96,17 @@ fn batch_bytes(text: &str) -> Result<u64, String> {
         return Err(format!("a batch has 1 byte to {}", human::bytes(limit)));
     }
     Ok(bytes)
+}
+
+fn regions_within(text: &str) -> Result<Duration, String> {
+    let within = human::parse_time(text)?;
+    if within > REGIONS_WITHIN {
+        return Err(format!(
+            "an event waits for other regions for {} at most. It goes on to them after that all the same: `meridian lag` shows how far they are",
+            human::exact_time(REGIONS_WITHIN)
+        ));
+    }
+    Ok(within)
 }
 
 fn codecs() -> String {
@@ -394,6 +405,12 @@ mod tests {
         assert_eq!(batch_bytes("64KiB"), Ok(65536));
         assert!(batch_bytes("9MiB").is_err());
         assert!(batch_bytes("0").is_err());
+    }
+
+    #[test]
+    fn a_longer_wait_for_regions_than_there_is_is_refused() {
+        assert_eq!(regions_within("30s"), Ok(REGIONS_WITHIN));
+        assert!(regions_within("31s").unwrap_err().contains("for 30s at most"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use meridian_types::limits::REGIONS_WITHIN;
 use meridian_wire::v1::durability::Level;
 use meridian_wire::v1::{AwaitDurableRequest, Durability, Position};
 use tokio::time::Instant;
@@ -10,9 +11,6 @@ use tokio::time::Instant;
 use super::event::Ack;
 use crate::SdkError;
 use crate::client::{Client, events};
-
-/// No answer waits longer for other regions: a connection without answers is replaced.
-const WITHIN_MOST: Duration = Duration::from_secs(30);
 
 /// What a publisher asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,7 +22,7 @@ pub(crate) struct Wanted {
 
 impl Wanted {
     pub(crate) fn new(regions: u32, within: Duration) -> Self {
-        Self { regions, within: within.min(WITHIN_MOST) }
+        Self { regions, within: within.min(REGIONS_WITHIN) }
     }
 
     pub(crate) fn durability(self) -> Durability {

@@ -125,7 +125,10 @@ async fn create(args: Create) -> Outcome {
 /// Shows a group or a queue.
 pub async fn describe(args: Describe, kind: Kind) -> Outcome {
     let admin = args.which.admin()?;
-    let found = args.which.find(&admin, kind).await?;
+    let found = args.which.get(&admin).await?;
+    if kind == Kind::Queue {
+        args.which.check(kind, &found, "describe")?;
+    }
     let shown = Shown::new(found, &region_names(&admin).await?);
     if args.json {
         output::json(&shown)?;
@@ -148,19 +151,17 @@ pub async fn delete(args: Delete, kind: Kind) -> Outcome {
     if !args.yes && !asks {
         question::heed_no()?;
     }
-    if asks || kind == Kind::Queue {
-        match admin.get_group(stream, group).await {
-            // One that is not there is nothing to ask about.
-            Err(error) if is_expected(&error) => {}
-            answer => {
-                let found = near::group(&admin, stream, group, answer).await?;
-                args.which.check(kind, &found)?;
-                let who = if found.queue.is_some() { "workers" } else { "members" };
-                if asks {
-                    question::confirm(&format!(
-                        "delete {kind} {group} of stream {stream}? How far it was is forgotten: {who} that come later begin anew."
-                    ))?;
-                }
+    match admin.get_group(stream, group).await {
+        // One that is not there is nothing to ask about.
+        Err(error) if is_expected(&error) => {}
+        answer => {
+            let found = near::group(&admin, stream, group, answer).await?;
+            args.which.check(kind, &found, "delete")?;
+            let who = if found.queue.is_some() { "workers" } else { "members" };
+            if asks {
+                question::confirm(&format!(
+                    "delete {kind} {group} of stream {stream}? How far it was is forgotten: {who} that come later begin anew."
+                ))?;
             }
         }
     }

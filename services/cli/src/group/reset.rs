@@ -46,9 +46,7 @@ struct Row {
 pub async fn reset(args: Reset, kind: Kind) -> Outcome {
     let admin = args.which.admin()?;
     let Which { stream, group, .. } = &args.which;
-    if kind == Kind::Queue {
-        args.which.find(&admin, kind).await?;
-    }
+    args.which.check(kind, &args.which.get(&admin).await?, "reset")?;
     let plan = admin.reset_group(stream, group, args.to, true).await;
     let plan = near::group(&admin, stream, group, plan).await?;
     if !args.dry_run {

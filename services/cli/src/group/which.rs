@@ -34,7 +34,7 @@ pub struct Which {
 /// What somebody takes it for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A group of any kind: a work queue is one too.
+    /// A consumer group. Commands that only look take a work queue for one too.
     Group,
     /// A work queue, and nothing else.
     Queue,
@@ -60,22 +60,24 @@ impl Which {
         Ok(self.client()?.admin())
     }
 
-    /// What the region says of it, if it is what it is taken for.
-    pub async fn find(&self, admin: &Admin, kind: Kind) -> Result<v1::Group, Failure> {
+    /// What the region says of it, whichever kind it is.
+    pub async fn get(&self, admin: &Admin) -> Result<v1::Group, Failure> {
         let Self { stream, group, .. } = self;
-        let found = near::group(admin, stream, group, admin.get_group(stream, group).await).await?;
-        self.check(kind, &found)?;
-        Ok(found)
+        near::group(admin, stream, group, admin.get_group(stream, group).await).await
     }
 
-    /// Refuses a consumer group where a queue is meant.
-    pub fn check(&self, kind: Kind, found: &v1::Group) -> Result<(), Failure> {
-        if kind == Kind::Group || found.queue.is_some() {
+    /// Refuses a consumer group where a queue is meant, and the other way round. `instead`: the subcommand that is named for what it is.
+    pub fn check(&self, kind: Kind, found: &v1::Group, instead: &str) -> Result<(), Failure> {
+        let (is, in_words) = match found.queue {
+            Some(_) => (Kind::Queue, "work queue"),
+            None => (Kind::Group, "consumer group"),
+        };
+        if is == kind {
             return Ok(());
         }
         let Self { stream, group, .. } = self;
         let message = format!(
-            "{group} is a consumer group of stream {stream}, and no queue: `meridian group` is for those"
+            "{group} is a {in_words} of stream {stream}, and no {kind}: `meridian {is} {instead}` is for those"
         );
         Err(Failure { exit: Exit::Refused, message })
     }
@@ -86,16 +88,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_is_a_group_and_a_consumer_group_is_no_queue() {
+    fn neither_kind_is_taken_for_the_other() {
         let asked = Asked { timeout: Duration::ZERO, target: Target::default() };
         let which = Which { stream: "orders".into(), group: "billing".into(), asked };
         let group = v1::Group::default();
         let queue = v1::Group { queue: Some(v1::QueueSettings::default()), ..v1::Group::default() };
-        for (kind, found) in [(Kind::Group, &group), (Kind::Group, &queue), (Kind::Queue, &queue)] {
-            assert!(which.check(kind, found).is_ok(), "{kind}");
+        for (kind, own, other, is, instead) in [
+            (Kind::Group, &group, &queue, "billing is a work queue", "`meridian queue delete`"),
+            (Kind::Queue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
+        ] {
+            assert!(which.check(kind, own, "delete").is_ok(), "{kind}");
+            let Failure { exit, message } = which.check(kind, other, "delete").unwrap_err();
+            assert_eq!(exit, Exit::Refused);
+            assert!(message.contains(is) && message.contains(instead), "{message}");
         }
-        let refused = which.check(Kind::Queue, &group).unwrap_err();
-        assert_eq!(refused.exit, Exit::Refused);
-        assert!(refused.message.contains("billing is a consumer group"), "{}", refused.message);
     }
 }

@@ -1,4 +1,4 @@
-//! `meridian queue`: work queues as their operators see them. They are groups too, so `group` lists, shows, resets and deletes them here as there.
+//! `meridian queue`: work queues as their operators see them. They are groups too, so the code of `group` lists, shows, resets and deletes them.
 
 mod place;
 mod settings;
@@ -139,7 +139,9 @@ async fn create(args: Create) -> Outcome {
 async fn update(args: Update) -> Outcome {
     let admin = args.which.admin()?;
     let Which { stream, group: queue, .. } = &args.which;
-    let mut settings = args.which.find(&admin, Kind::Queue).await?.queue.unwrap_or_default();
+    let found = args.which.get(&admin).await?;
+    args.which.check(Kind::Queue, &found, "describe")?;
+    let mut settings = found.queue.unwrap_or_default();
     // Whoever names a stream must be allowed to publish there, and this one needs no name.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();

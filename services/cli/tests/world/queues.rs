@@ -75,7 +75,11 @@ fn two_workers_share_a_queue_and_a_dead_letter_is_tried_anew() {
     assert_eq!((&rows[0]["is_queue"], &rows[0]["members"]), (&true.into(), &Value::Null), "{rows}");
     let refused = user.is_refused(&format!("consume orders --group mails {us}"));
     assert!(refused.contains("work queue"), "{refused}");
-    user.does(&format!("group delete orders mails {us}"));
+    for (command, options) in [("delete", ""), ("reset", " --to start")] {
+        let refused = user.is_refused(&format!("group {command} orders mails{options} {us}"));
+        assert!(refused.contains(&format!("`meridian queue {command}`")), "{refused}");
+    }
+    queue("delete orders mails");
     let gone = user.is_refused(&format!("queue redrive orders mails {us}"));
     assert!(gone.contains("GROUP_NOT_FOUND"), "{gone}");
 }

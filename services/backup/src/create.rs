@@ -330,7 +330,8 @@ impl<'a> Copying<'a> {
             return Ok(());
         }
         self.check_last().await?;
-        let from = match self.positions.0.is_empty() {
+        let mut is_at_the_start = self.positions.0.is_empty();
+        let from = match is_at_the_start {
             true => StartFrom::Start,
             false => StartFrom::Cursor(self.positions.cursor(self.id)),
         };
@@ -361,6 +362,12 @@ impl<'a> Copying<'a> {
                 StoredItem::Mark(mark) => {
                     mark.cursor.lanes().for_each(|(lane, next)| pass(&mut left, lane, next))
                 }
+            }
+            // The region says once where lanes begin. The next run would ask for those that it has no place in from offset 0 on.
+            if std::mem::take(&mut is_at_the_start)
+                && let Some(cursor) = consumer.cursor()
+            {
+                self.packer.begin_at(cursor, &self.positions);
             }
             if self.packer.is_full() {
                 self.store().await?;

@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 
 use futures::TryStreamExt as _;
 use meridian_sdk::{ApiError, StoredBatch};
+use meridian_types::Partition;
 use tempfile::TempDir;
 
 use super::*;
@@ -157,6 +158,30 @@ async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing()
     assert_eq!(archive.missing(&third, &there).or(archive.missing(&new, &there)), None);
     assert_eq!(read(&archive, &third).await, Ok(BTreeMap::from([(0, (0..15).collect())])));
     assert_eq!(archive.numbers().await.unwrap(), [2, 3]);
+}
+
+#[tokio::test]
+async fn the_next_backup_goes_on_behind_what_was_dropped_before_the_first() {
+    let folder = TempDir::new().unwrap();
+    let archive = archive(&folder).await;
+    // Partition 0 has lost its beginning, partition 1 all that it had, and partition 2 never had anything.
+    let kept = batch(0, 8, 2);
+    let origin = kept.lane.origin;
+    let mut cursor = Cursor::start(STREAM);
+    cursor.set(origin, Partition(0), Offset(10));
+    cursor.set(origin, Partition(1), Offset(5));
+    let mut first = copying(&archive, STREAM, 1, None).await;
+    first.packer.add(&kept, &first.positions);
+    first.packer.begin_at(&cursor, &first.positions);
+    let first = first.ends().await;
+
+    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
+    assert_eq!(second.positions.cursor(STREAM), cursor);
+    second.stores(&[batch(1, 5, 1), batch(2, 0, 1)]).await;
+    let second = second.ends().await;
+    assert_eq!((second.events(), second.lacking.len()), (4, 0));
+    let all = BTreeMap::from([(0, vec![8, 9]), (1, vec![5]), (2, vec![0])]);
+    assert_eq!(read(&archive, &second).await, Ok(all));
 }
 
 #[tokio::test]

@@ -144,6 +144,15 @@ impl Packer {
         self.lacking.push(Lack { lane: lane.into(), first, next, reason });
     }
 
+    /// Lanes of which there is nothing yet begin there: what was dropped before is not missed later.
+    pub fn begin_at(&mut self, cursor: &Cursor, before: &Positions) {
+        for (lane, first) in cursor.lanes() {
+            if first > Offset::ZERO && !before.0.contains_key(&LaneName::from(lane)) {
+                self.part(lane.into(), first, before);
+            }
+        }
+    }
+
     fn part(&mut self, lane: LaneName, begins: Offset, before: &Positions) -> usize {
         *self.numbers.entry(lane).or_insert_with(|| {
             let from = before.0.get(&lane).map_or(begins, |reached| reached.next);

@@ -167,6 +167,11 @@ fn a_backup_grows_is_proven_and_comes_back() {
         assert!(Instant::now() < deadline, "its events do not go");
         std::thread::sleep(Duration::from_millis(500));
     }
+    // What was gone before the first backup in a place is not missed by the second.
+    let later = || json(&user.does(&format!("backup create later --json {us}")));
+    later();
+    let second = later();
+    assert!(second["lacking"].as_array().unwrap().is_empty(), "{second}");
     assert_eq!(json(&user.does(&restore))["published"], 600);
     assert_eq!(json(&user.does(&restore))["published"], 0, "it is as in the backup");
 

@@ -11,8 +11,8 @@ use common::{Model, as_it_is, formatted, frame, lay_out, seeds, shard};
 use meridian_storage::index::{Index, KeyValue as _, RocksConfig, RocksKeyValue};
 use meridian_storage::inspect::{StoredIndex, StoredVolume, files, scan};
 use meridian_storage::{
-    AppliedMark, Chain, DamageKind, Disk as _, DiskIdentity, Entry, FrameEffects, IdentityError, Promise,
-    ReadOnlyDisk, ScannedEntry, SimDisk, Volume, VolumeConfig, VolumeError,
+    AppliedMark, Chain, DamageKind, Disk as _, DiskIdentity, Dropped, Entry, FrameEffects, IdentityError,
+    Promise, ReadOnlyDisk, ScannedEntry, SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Seq, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -82,6 +82,39 @@ fn what_stands_is_added_up() {
         let frames = frames.filter(|entry| matches!(entry, ScannedEntry::Frame { .. })).count() as u64;
         assert_eq!(frames, found.contents.files.iter().map(|file| file.frames).sum::<u64>());
     }
+}
+
+/// Of frames that were settled only their copies tell, once the file is gone that they were written to.
+#[test]
+fn lanes_of_settled_frames_are_told() {
+    let disk = formatted(1);
+    let (mut volume, mut model, mut frames) = (open(&disk), Model::default(), Vec::new());
+    for _ in 0..3 {
+        let next = model.next(shard(0), LogEpoch(1), vec![7; 100]);
+        let entries = [Entry::Frame(next.clone())];
+        model.apply(&entries, None);
+        volume.write_round(&entries).unwrap();
+        frames.push(next);
+    }
+    let (file, _) = volume.reader().end();
+    volume.release(&[], &[]).unwrap();
+    let last_round = volume.next_round() - 1;
+    // The first one is dropped, and a checkpoint stands for it.
+    let checkpoint = Dropped::new(&frames[0].header, Timestamp(1)).frame();
+    volume.write_round(&[checkpoint, frames[1].clone(), frames[2].clone()].map(Entry::Moved)).unwrap();
+    assert_eq!(volume.release(&[(file, last_round)], &[]).unwrap(), [file]);
+    volume.give_back(file).unwrap();
+
+    let told = || {
+        let (_folder, looked) = laid_out(&disk);
+        let contents = read(&looked).unwrap().contents;
+        let lanes = contents.lanes.iter().map(|(lane, found)| (*lane, found.shard, found.start..found.end));
+        (lanes.collect::<Vec<_>>(), contents.shards[&shard(0)].first)
+    };
+    let lane = frames[0].header.lane();
+    assert_eq!(told(), (vec![(lane, shard(0), Offset(20)..Offset(40))], Seq(1)));
+    volume.write_round(&[Entry::Frame(model.next(shard(0), LogEpoch(1), vec![7; 100]))]).unwrap();
+    assert_eq!(told(), (vec![(lane, shard(0), Offset(20)..Offset(50))], Seq(1)), "and the log goes on");
 }
 
 /// A start passes files of which the index has everything. What is damaged in them is told all the same.

@@ -235,7 +235,8 @@ impl Contents {
             }
         }
         shard.last = shard.last.min(from.prev());
-        if shard.last < shard.first {
+        // Not by `last`: frames that were stored again do not count for that.
+        if from <= shard.first {
             shard.first = Seq::ZERO;
         }
     }

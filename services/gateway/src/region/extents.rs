@@ -23,6 +23,18 @@ pub(crate) struct Extent {
 }
 
 impl Gateway {
+    /// Where an open transaction holds up the readers of a lane. None does where nobody is left to end it.
+    pub(crate) fn held_up_at(&self, extent: &Extent) -> Option<Offset> {
+        (extent.stable < extent.end && self.is_written(extent.lane)).then_some(extent.stable)
+    }
+
+    /// Whether a lane's region was neither restored nor removed.
+    pub(super) fn is_written(&self, lane: Lane) -> bool {
+        let state = self.catalog().state();
+        state.region(lane.origin.region).is_some_and(|region| region.origin() == lane.origin)
+            && state.nodes().any(|node| node.region == lane.origin.region)
+    }
+
     /// The extents of a stream's lanes in some shards, in order.
     ///
     /// # Errors

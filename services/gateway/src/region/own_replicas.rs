@@ -84,17 +84,13 @@ impl Gateway {
         let look =
             move || Ok((reader.fates(lane, from, to)?, reader.lane(lane)?.map_or(to, |state| state.start)));
         let (fates, start) = blocking(look).await?;
-        let state = self.catalog().state();
-        let is_written = || {
-            state.region(lane.origin.region).is_some_and(|region| region.origin() == lane.origin)
-                && state.nodes().any(|node| node.region == lane.origin.region)
-        };
+        let is_written = self.is_written(lane);
         for batch in batches {
             let Some(producer) = transaction_of(batch) else { continue };
             batch.fate = match fates.of(producer, batch.base) {
                 _ if batch.next() <= start => Fate::Unknown,
                 // Its region was restored or removed: nobody will end it, and readers would wait for ever.
-                Fate::Open if !is_written() => Fate::Unknown,
+                Fate::Open if !is_written => Fate::Unknown,
                 fate => fate,
             };
         }

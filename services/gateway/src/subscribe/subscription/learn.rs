@@ -108,12 +108,13 @@ struct Learner {
 }
 
 impl Learner {
-    /// Notes all events from a cursor on. Gives what is before it.
+    /// Notes all events from a cursor on, up to open transactions: what is behind those counts as still to come. Gives what is before it.
     async fn learn_unread(self, begins: Cursor) -> Result<Vec<Had>, ApiError> {
         let mut had = Vec::new();
-        for Extent { lane, start, end, .. } in self.held(&begins).await? {
+        for extent in self.held(&begins).await? {
+            let Extent { lane, start, end, .. } = extent;
             let noted = begins.next(lane.origin, lane.partition).max(start);
-            self.note(lane, noted, end).await?;
+            self.note(lane, noted, self.gateway.held_up_at(&extent).unwrap_or(end)).await?;
             had.push(Had { lane, start, noted });
         }
         Ok(had)

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Reason, SdkError, StartFrom, StoredItem, v1};
 use meridian_types::{Clock as _, Cursor, Lane, Offset, RegionId, StreamId, SystemClock, TenantName};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::archive::{Archive, Packs};
 use crate::before::Before;
@@ -340,7 +340,9 @@ impl<'a> Copying<'a> {
         let mut came = Instant::now();
         while !left.is_empty() {
             let Ok(item) = timeout_at(came + patience, consumer.next_batch()).await else {
-                return Err(stalled(name, &left, patience));
+                let open = Box::pin(timeout(patience, client.open_transactions(name))).await;
+                let open = open.ok().and_then(Result::ok).unwrap_or_default();
+                return Err(stalled(name, &left, &open, patience));
             };
             match item? {
                 StoredItem::Batch(batch) => {
@@ -432,10 +434,21 @@ fn pass(left: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
     }
 }
 
-fn stalled(name: &str, left: &HashMap<Lane, Offset>, patience: Duration) -> BackupError {
-    let lane = left.keys().min().map(|lane| format!("partition {} from {}", lane.partition, lane.origin));
+/// `open`: where transactions are open.
+fn stalled(
+    name: &str,
+    left: &HashMap<Lane, Offset>,
+    open: &[(Lane, Offset)],
+    patience: Duration,
+) -> BackupError {
+    let held_up = open.iter().find(|(lane, first)| left.get(lane).is_some_and(|end| first < end));
+    let (lane, advice) = match held_up {
+        Some((lane, _)) => (Some(lane), "a transaction is open there. Wait until it has ended"),
+        None => (left.keys().min(), "see `meridian shard list`"),
+    };
+    let lane = lane.map(|lane| format!("partition {} from {}", lane.partition, lane.origin));
     BackupError::Stalled(format!(
-        "no event of stream {name} came for {} s, though there are more in {}: see `meridian shard list`, and run this again: it goes on",
+        "no event of stream {name} came for {} s, though there are more in {}: {advice}, and run this again: it goes on",
         patience.as_secs(),
         lane.unwrap_or_default()
     ))

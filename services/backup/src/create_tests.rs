@@ -312,6 +312,15 @@ async fn a_backup_of_a_newer_version_is_left_where_it_is() {
 }
 
 #[test]
+fn nodes_are_not_blamed_for_an_open_transaction() {
+    let lane = batch(3, 0, 1).lane;
+    let left = HashMap::from([(lane, Offset(10))]);
+    let said = |first| stalled("s", &left, &[(lane, Offset(first))], Duration::from_secs(9)).to_string();
+    assert!(said(9).contains("a transaction is open there"), "{}", said(9));
+    assert!(said(10).contains("shard list"), "it began behind what is waited for");
+}
+
+#[test]
 fn a_file_is_no_place() {
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("file");

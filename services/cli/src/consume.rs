@@ -1,5 +1,6 @@
 //! `meridian consume`: every region's events, read from one region.
 
+mod held_up;
 mod member;
 
 use std::collections::HashMap;
@@ -126,13 +127,15 @@ pub async fn run(args: Args) -> Outcome {
     if args.latest_by_key {
         consumer = consumer.latest_by_key();
     }
-    let goal = match args.until_latest {
-        true => Some(Goal::new(&client.latest(&args.stream).await?.cursor)),
+    let end = match args.until_latest {
+        true => Some(client.latest(&args.stream).await?.cursor),
         false => None,
     };
-    let mut printer = Printer::new(client, args.with_metadata).await?;
+    let mut printer = Printer::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
-    let outcome = match read(&args, goal, &mut consumer, &mut printer, &signals).await {
+    let reading = Box::pin(read(&args, end.as_ref().map(Goal::new), &mut consumer, &mut printer, &signals));
+    let ended = held_up::telling(&client, &args.stream, end.as_ref(), reading).await;
+    let outcome = match ended {
         Err(Stop::Refused(error)) => Err(explain(&printer.client.admin(), &args, error).await),
         Err(Stop::Failed(failure)) => Err(failure),
         Ok(exit) => Ok(exit),

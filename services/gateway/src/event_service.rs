@@ -119,12 +119,18 @@ impl v1::event_service_server::EventService for Events {
         let answer = async {
             gateway.check_ready()?;
             let (_, row) = gateway.stream(request.get_ref().stream.as_ref()).await?;
-            let cursor = gateway.latest(&row).await?;
+            let (cursor, open) = gateway.latest_and_open(&row).await?;
+            let open = open.into_iter().map(|(lane, first)| v1::Position {
+                lane: Some(lane.into()),
+                offset: first.0,
+                ..v1::Position::default()
+            });
             Ok(v1::LatestResponse {
                 stream_id: row.id.0,
                 partitions: row.settings.partitions,
                 cursor: cursor.to_bytes().into(),
                 confirmed: Some(gateway.host().home().into()),
+                open_transactions: open.collect(),
             })
         };
         gateway.answer(answer.await)

@@ -9,7 +9,7 @@ use meridian_sdk::{GroupConsumer, GroupError, GroupItem, GroupOptions, GroupScop
 use meridian_types::Cursor;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Args, Goal, Printer};
+use super::{Args, Goal, Printer, held_up};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::signals::Signals;
 use crate::{near, output};
@@ -29,10 +29,10 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
         options = options.scope(GroupScope::from(scope));
     }
     // Asked before it joins: who joins and then fails keeps the others waiting.
-    let goal = match args.until_caught_up {
+    let end = match args.until_caught_up {
         true => {
             let latest = client.latest(&args.stream).await;
-            Some(Goal::new(&near::stream(&client.admin(), &args.stream, latest).await?.cursor))
+            Some(near::stream(&client.admin(), &args.stream, latest).await?.cursor)
         }
         false => None,
     };
@@ -40,7 +40,10 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     let signals = Signals::listen()?;
     let joined = client.group_consumer(&args.stream, group, options).await;
     let mut consumer = near::stream(&client.admin(), &args.stream, joined).await?;
-    let outcome = match read(args, group, goal, &mut consumer, &mut printer, &signals).await {
+    let reading =
+        Box::pin(read(args, group, end.as_ref().map(Goal::new), &mut consumer, &mut printer, &signals));
+    let ended = held_up::telling(&client, &args.stream, end.as_ref(), reading).await;
+    let outcome = match ended {
         Ok(exit) => commit(&mut consumer, &mut printer).await.map(|()| exit),
         // What may not have been read by anybody comes again.
         Err(failure) => Err(failure),

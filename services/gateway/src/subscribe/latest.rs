@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Cursor, ShardId};
+use meridian_types::{Cursor, Lane, Offset, ShardId};
 use meridian_wire::ApiError;
 
 use crate::gateway::Gateway;
@@ -16,6 +16,17 @@ impl Gateway {
     /// # Errors
     /// NOT_LEADER: a shard has no leader that a majority confirms. SHARD_UNREACHABLE: nobody in reach has a copy.
     pub(crate) async fn latest(&self, row: &StreamRow) -> Result<Cursor, ApiError> {
+        Ok(self.latest_and_open(row).await?.0)
+    }
+
+    /// The same, and where open transactions hold up its readers.
+    ///
+    /// # Errors
+    /// As [`Gateway::latest`].
+    pub(crate) async fn latest_and_open(
+        &self,
+        row: &StreamRow,
+    ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
         let home = self.host().home();
         // All of them: that the stream has more partitions by now may be known elsewhere, and not here.
         let state = self.catalog().state();
@@ -24,10 +35,11 @@ impl Gateway {
             self.shards_of_stream(row).into_iter().partition(|shard| shard.origin.region == home.region);
         let written = self.confirmed(row.id, now.chain(own).collect());
         let (written, held) = tokio::try_join!(written, self.extents(row.id, held, None))?;
-        let mut cursor = Cursor::start(row.id);
+        let (mut cursor, mut open) = (Cursor::start(row.id), Vec::new());
         for extent in written.into_iter().chain(held) {
             cursor.set(extent.lane.origin, extent.lane.partition, extent.end);
+            open.extend(self.held_up_at(&extent).map(|first| (extent.lane, first)));
         }
-        Ok(cursor)
+        Ok((cursor, open))
     }
 }

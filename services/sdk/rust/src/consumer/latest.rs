@@ -1,6 +1,6 @@
 //! Where a stream ends now, for a reader that must miss nothing which was acknowledged before it asked.
 
-use meridian_types::{Cursor, Origin, StreamId};
+use meridian_types::{Cursor, Lane, Offset, Origin, StreamId};
 use meridian_wire::v1;
 
 use crate::SdkError;
@@ -23,12 +23,7 @@ impl Client {
     /// # Errors
     /// [`SdkError`]: among others that a shard had no leader for as long as was tried.
     pub async fn latest(&self, stream: &str) -> Result<Latest, SdkError> {
-        let request = v1::LatestRequest { stream: Some(self.stream_ref(stream).await?) };
-        let ask = |channel| {
-            let request = request.clone();
-            async move { events(channel).latest(request).await }
-        };
-        let answer = self.call(self.options().attempt_timeout, ask).await?.value;
+        let answer = self.ask_latest(stream).await?;
         let cursor =
             Cursor::from_bytes(&answer.cursor).map_err(|error| SdkError::Protocol(error.to_string()))?;
         if cursor.stream != StreamId(answer.stream_id) {
@@ -40,5 +35,28 @@ impl Client {
         let confirmed = meridian_wire::origin(answer.confirmed.as_ref());
         let confirmed = confirmed.map_err(|error| SdkError::Protocol(error.to_string()))?;
         Ok(Latest { cursor, confirmed })
+    }
+
+    /// The lanes of a stream in which a transaction of a Kafka client is open now, and where the oldest one begins. Readers get nothing of a lane
+    /// from there on until it has ended.
+    ///
+    /// # Errors
+    /// As [`Client::latest`].
+    pub async fn open_transactions(&self, stream: &str) -> Result<Vec<(Lane, Offset)>, SdkError> {
+        let mut open = Vec::new();
+        for first in self.ask_latest(stream).await?.open_transactions {
+            let lane = Lane::try_from(&first.lane.unwrap_or_default());
+            open.push((lane.map_err(|error| SdkError::Protocol(error.to_string()))?, Offset(first.offset)));
+        }
+        Ok(open)
+    }
+
+    async fn ask_latest(&self, stream: &str) -> Result<v1::LatestResponse, SdkError> {
+        let request = v1::LatestRequest { stream: Some(self.stream_ref(stream).await?) };
+        let ask = |channel| {
+            let request = request.clone();
+            async move { events(channel).latest(request).await }
+        };
+        Ok(self.call(self.options().attempt_timeout, ask).await?.value)
     }
 }

@@ -319,6 +319,7 @@ impl EventService for Node {
             partitions,
             cursor: cursor.to_bytes().into(),
             confirmed: Some(Origin::first(RegionId(1)).into()),
+            open_transactions: Vec::new(),
         }))
     }
 

@@ -108,6 +108,7 @@ impl EventService for Face {
             partitions,
             cursor: end.to_bytes().into(),
             confirmed: Some(ORIGIN.into()),
+            open_transactions: Vec::new(),
         }))
     }
 

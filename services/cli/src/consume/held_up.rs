@@ -1,0 +1,77 @@
+//! Says so where reading up to an end waits for an open transaction: that may take minutes, and looks like nodes that do not answer.
+
+use std::time::Duration;
+
+use meridian_sdk::Client;
+use meridian_types::{Cursor, Lane, Offset};
+
+use crate::region_names::region_names;
+use crate::row::Regions;
+
+/// Most transactions end sooner, and are not worth a word.
+const TELL_AFTER: Duration = Duration::from_secs(2);
+
+/// Waits for a reading that goes up to `end`, if it has one, and tells meanwhile what holds it up.
+pub(super) async fn telling<T>(
+    client: &Client,
+    stream: &str,
+    end: Option<&Cursor>,
+    reading: impl Future<Output = T>,
+) -> T {
+    let mut reading = std::pin::pin!(reading);
+    if let Some(end) = end {
+        tokio::select! {
+            biased;
+            read = &mut reading => return read,
+            () = Box::pin(tell(client, stream, end)) => {}
+        }
+    }
+    reading.await
+}
+
+async fn tell(client: &Client, stream: &str, end: &Cursor) {
+    tokio::time::sleep(TELL_AFTER).await;
+    // Of nodes that do not answer the reading tells.
+    let open = client.open_transactions(stream).await.unwrap_or_default();
+    if open.is_empty() {
+        return;
+    }
+    let regions = region_names(&client.admin()).await.unwrap_or_default();
+    for line in told(&open, end, &regions) {
+        eprintln!("meridian: {line}");
+    }
+}
+
+/// A line for each of these transactions that began before the end.
+fn told(open: &[(Lane, Offset)], end: &Cursor, regions: &Regions) -> Vec<String> {
+    let before = open.iter().filter(|(lane, first)| *first < end.next(lane.origin, lane.partition));
+    let lines = before.map(|(Lane { partition, origin, .. }, first)| {
+        let region = regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
+        format!(
+            "a transaction is open in partition {partition} from {region}, since offset {first}: waiting until its producer ends it, or its \
+             transaction.timeout.ms is over"
+        )
+    });
+    lines.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Origin, Partition, RegionId, StreamId};
+
+    use super::*;
+
+    #[test]
+    fn only_transactions_that_began_before_the_end_are_named() {
+        let (stream, origin) = (StreamId(7), Origin::first(RegionId(1)));
+        let mut end = Cursor::start(stream);
+        let open = [(0, 10), (1, 9)].map(|(partition, first)| {
+            end.set(origin, Partition(partition), Offset(10));
+            (Lane { stream, partition: Partition(partition), origin }, Offset(first))
+        });
+        let regions: Regions = [(RegionId(1), "us".to_owned())].into();
+        let lines = told(&open, &end, &regions);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].contains("open in partition 1 from us, since offset 9:"), "{lines:?}");
+    }
+}

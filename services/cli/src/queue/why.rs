@@ -41,6 +41,9 @@ enum Where {
     /// The queue begins behind it.
     BeforeQueue,
     Dead,
+    /// The end of a transaction, or an event of one that was not committed.
+    NoEvent,
+    BehindTransaction,
 }
 
 /// Where an event is, as it is printed.
@@ -87,6 +90,8 @@ impl Shown {
             State::Done if !answer.reason.is_empty() => Where::BeforeQueue,
             State::Done => Where::Done,
             State::Dead => Where::Dead,
+            State::NoEvent => Where::NoEvent,
+            State::BehindTransaction => Where::BehindTransaction,
             State::Unspecified => {
                 return Err(Failure { exit: Exit::Refused, message: NEWER.to_owned() });
             }
@@ -122,7 +127,11 @@ impl Shown {
                 format!("behind event {behind} of its key, which is not done yet")
             }
             Where::Done => "done: it does not come again".to_owned(),
-            Where::BeforeQueue => format!("not handed out: {}", self.reason),
+            Where::BeforeQueue | Where::NoEvent => format!("not handed out: {}", self.reason),
+            Where::BehindTransaction => {
+                "waiting for the end of an open transaction: its own, or one before it in its partition"
+                    .to_owned()
+            }
             Where::Dead => format!("in the dead letters: {failed}"),
             Where::Waiting if self.tries == 0 => "waiting for a worker".to_owned(),
             Where::Waiting => format!("waiting for a worker: {failed}"),
@@ -207,6 +216,13 @@ mod tests {
             (State::Dead, 0, "no JSON", "in the dead letters: no JSON"),
             (State::Done, 1, "", "done: it does not come again"),
             (State::Done, 0, "the queue begins behind it", "not handed out: the queue begins behind it"),
+            (State::NoEvent, 0, "its transaction was aborted", "not handed out: its transaction was aborted"),
+            (
+                State::BehindTransaction,
+                0,
+                "",
+                "waiting for the end of an open transaction: its own, or one before it in its partition",
+            ),
         ] {
             assert_eq!(told(answer(state, tries, reason)), wanted);
         }

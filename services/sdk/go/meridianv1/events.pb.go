@@ -950,7 +950,7 @@ type SubscribeStart struct {
 	// How events are given.
 	Format SubscribeStart_Format `protobuf:"varint,10,opt,name=format,proto3,enum=meridian.v1.SubscribeStart_Format" json:"format,omitempty"`
 	// The largest message that the client takes, in bytes; 0: 4 MiB, which is gRPC's default. A stored batch that is larger is given
-	// as several. At least 2 MiB, so that every event fits.
+	// as several. At least 2 MiB, so that every event of up to 1 MiB fits. One that does not fit comes alone, in a larger message.
 	MaxMessageBytes uint64 `protobuf:"varint,11,opt,name=max_message_bytes,json=maxMessageBytes,proto3" json:"max_message_bytes,omitempty"`
 	// Only the latest event of each key; one without a value deletes its key. First come those that the region holds, each key once and
 	// none that is deleted, then all that are stored from then on. An event that comes late from another region or partition, behind a
@@ -1943,9 +1943,12 @@ type LatestResponse struct {
 	// Whose lanes' ends are confirmed: what this region writes as. Each shard's leader has heard from a majority, after it was
 	// asked, that it still leads. The ends of all other lanes are what this region holds, as far as the node that was asked knows:
 	// their writers may have acknowledged more, which only a node of their region can confirm.
-	Confirmed     *Origin `protobuf:"bytes,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Confirmed *Origin `protobuf:"bytes,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	// The lanes in which a transaction of a Kafka client is open, and the offset at which the oldest one begins. Readers get nothing of a lane from
+	// there on until it has ended.
+	OpenTransactions []*Position `protobuf:"bytes,5,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *LatestResponse) Reset() {
@@ -2002,6 +2005,13 @@ func (x *LatestResponse) GetCursor() []byte {
 func (x *LatestResponse) GetConfirmed() *Origin {
 	if x != nil {
 		return x.Confirmed
+	}
+	return nil
+}
+
+func (x *LatestResponse) GetOpenTransactions() []*Position {
+	if x != nil {
+		return x.OpenTransactions
 	}
 	return nil
 }
@@ -2275,14 +2285,15 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\"?\n" +
 	"\rLatestRequest\x12.\n" +
-	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\"\x98\x01\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\"\xdc\x01\n" +
 	"\x0eLatestResponse\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x01(\rR\n" +
 	"partitions\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x121\n" +
-	"\tconfirmed\x18\x04 \x01(\v2\x13.meridian.v1.OriginR\tconfirmed\"\xb3\x01\n" +
+	"\tconfirmed\x18\x04 \x01(\v2\x13.meridian.v1.OriginR\tconfirmed\x12B\n" +
+	"\x11open_transactions\x18\x05 \x03(\v2\x15.meridian.v1.PositionR\x10openTransactions\"\xb3\x01\n" +
 	"\x13AwaitDurableRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x121\n" +
 	"\bposition\x18\x02 \x01(\v2\x15.meridian.v1.PositionR\bposition\x12\x18\n" +
@@ -2386,28 +2397,29 @@ var file_meridian_v1_events_proto_depIdxs = []int32{
 	33, // 30: meridian.v1.Skipped.lane:type_name -> meridian.v1.Lane
 	29, // 31: meridian.v1.LatestRequest.stream:type_name -> meridian.v1.StreamRef
 	34, // 32: meridian.v1.LatestResponse.confirmed:type_name -> meridian.v1.Origin
-	29, // 33: meridian.v1.AwaitDurableRequest.stream:type_name -> meridian.v1.StreamRef
-	31, // 34: meridian.v1.AwaitDurableRequest.position:type_name -> meridian.v1.Position
-	31, // 35: meridian.v1.AwaitDurableResponse.position:type_name -> meridian.v1.Position
-	4,  // 36: meridian.v1.EventService.Publish:input_type -> meridian.v1.PublishRequest
-	7,  // 37: meridian.v1.EventService.PublishBatches:input_type -> meridian.v1.PublishBatchesRequest
-	10, // 38: meridian.v1.EventService.InitProducer:input_type -> meridian.v1.InitProducerRequest
-	12, // 39: meridian.v1.EventService.Subscribe:input_type -> meridian.v1.SubscribeRequest
-	13, // 40: meridian.v1.EventService.Read:input_type -> meridian.v1.SubscribeStart
-	25, // 41: meridian.v1.EventService.Latest:input_type -> meridian.v1.LatestRequest
-	27, // 42: meridian.v1.EventService.AwaitDurable:input_type -> meridian.v1.AwaitDurableRequest
-	5,  // 43: meridian.v1.EventService.Publish:output_type -> meridian.v1.PublishResponse
-	8,  // 44: meridian.v1.EventService.PublishBatches:output_type -> meridian.v1.PublishBatchesResponse
-	11, // 45: meridian.v1.EventService.InitProducer:output_type -> meridian.v1.InitProducerResponse
-	17, // 46: meridian.v1.EventService.Subscribe:output_type -> meridian.v1.SubscribeResponse
-	17, // 47: meridian.v1.EventService.Read:output_type -> meridian.v1.SubscribeResponse
-	26, // 48: meridian.v1.EventService.Latest:output_type -> meridian.v1.LatestResponse
-	28, // 49: meridian.v1.EventService.AwaitDurable:output_type -> meridian.v1.AwaitDurableResponse
-	43, // [43:50] is the sub-list for method output_type
-	36, // [36:43] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	31, // 33: meridian.v1.LatestResponse.open_transactions:type_name -> meridian.v1.Position
+	29, // 34: meridian.v1.AwaitDurableRequest.stream:type_name -> meridian.v1.StreamRef
+	31, // 35: meridian.v1.AwaitDurableRequest.position:type_name -> meridian.v1.Position
+	31, // 36: meridian.v1.AwaitDurableResponse.position:type_name -> meridian.v1.Position
+	4,  // 37: meridian.v1.EventService.Publish:input_type -> meridian.v1.PublishRequest
+	7,  // 38: meridian.v1.EventService.PublishBatches:input_type -> meridian.v1.PublishBatchesRequest
+	10, // 39: meridian.v1.EventService.InitProducer:input_type -> meridian.v1.InitProducerRequest
+	12, // 40: meridian.v1.EventService.Subscribe:input_type -> meridian.v1.SubscribeRequest
+	13, // 41: meridian.v1.EventService.Read:input_type -> meridian.v1.SubscribeStart
+	25, // 42: meridian.v1.EventService.Latest:input_type -> meridian.v1.LatestRequest
+	27, // 43: meridian.v1.EventService.AwaitDurable:input_type -> meridian.v1.AwaitDurableRequest
+	5,  // 44: meridian.v1.EventService.Publish:output_type -> meridian.v1.PublishResponse
+	8,  // 45: meridian.v1.EventService.PublishBatches:output_type -> meridian.v1.PublishBatchesResponse
+	11, // 46: meridian.v1.EventService.InitProducer:output_type -> meridian.v1.InitProducerResponse
+	17, // 47: meridian.v1.EventService.Subscribe:output_type -> meridian.v1.SubscribeResponse
+	17, // 48: meridian.v1.EventService.Read:output_type -> meridian.v1.SubscribeResponse
+	26, // 49: meridian.v1.EventService.Latest:output_type -> meridian.v1.LatestResponse
+	28, // 50: meridian.v1.EventService.AwaitDurable:output_type -> meridian.v1.AwaitDurableResponse
+	44, // [44:51] is the sub-list for method output_type
+	37, // [37:44] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_events_proto_init() }

@@ -36,6 +36,10 @@ const (
 	GetQueuedEventResponse_STATE_BEHIND_KEY GetQueuedEventResponse_State = 4
 	GetQueuedEventResponse_STATE_DONE       GetQueuedEventResponse_State = 5
 	GetQueuedEventResponse_STATE_DEAD       GetQueuedEventResponse_State = 6
+	// Nothing is handed out for this offset: it is the end of a transaction, or of one that was not committed. `reason` says which.
+	GetQueuedEventResponse_STATE_NO_EVENT GetQueuedEventResponse_State = 7
+	// For the end of an open transaction: its own, or one before it in its lane.
+	GetQueuedEventResponse_STATE_BEHIND_TRANSACTION GetQueuedEventResponse_State = 8
 )
 
 // Enum value maps for GetQueuedEventResponse_State.
@@ -48,15 +52,19 @@ var (
 		4: "STATE_BEHIND_KEY",
 		5: "STATE_DONE",
 		6: "STATE_DEAD",
+		7: "STATE_NO_EVENT",
+		8: "STATE_BEHIND_TRANSACTION",
 	}
 	GetQueuedEventResponse_State_value = map[string]int32{
-		"STATE_UNSPECIFIED": 0,
-		"STATE_WAITING":     1,
-		"STATE_LEASED":      2,
-		"STATE_DELAYED":     3,
-		"STATE_BEHIND_KEY":  4,
-		"STATE_DONE":        5,
-		"STATE_DEAD":        6,
+		"STATE_UNSPECIFIED":        0,
+		"STATE_WAITING":            1,
+		"STATE_LEASED":             2,
+		"STATE_DELAYED":            3,
+		"STATE_BEHIND_KEY":         4,
+		"STATE_DONE":               5,
+		"STATE_DEAD":               6,
+		"STATE_NO_EVENT":           7,
+		"STATE_BEHIND_TRANSACTION": 8,
 	}
 )
 
@@ -1317,7 +1325,7 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12%\n" +
 	"\x04lane\x18\x03 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x16\n" +
-	"\x06offset\x18\x04 \x01(\x04R\x06offset\"\xa5\x03\n" +
+	"\x06offset\x18\x04 \x01(\x04R\x06offset\"\xd7\x03\n" +
 	"\x16GetQueuedEventResponse\x12?\n" +
 	"\x05state\x18\x01 \x01(\x0e2).meridian.v1.GetQueuedEventResponse.StateR\x05state\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x19\n" +
@@ -1326,7 +1334,7 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x1b\n" +
 	"\x06behind\x18\x06 \x01(\x04H\x00R\x06behind\x88\x01\x01\x122\n" +
 	"\vbehind_lane\x18\a \x01(\v2\x11.meridian.v1.LaneR\n" +
-	"behindLane\"\x8c\x01\n" +
+	"behindLane\"\xbe\x01\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSTATE_WAITING\x10\x01\x12\x10\n" +
@@ -1336,7 +1344,9 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"STATE_DONE\x10\x05\x12\x0e\n" +
 	"\n" +
-	"STATE_DEAD\x10\x06B\t\n" +
+	"STATE_DEAD\x10\x06\x12\x12\n" +
+	"\x0eSTATE_NO_EVENT\x10\a\x12\x1c\n" +
+	"\x18STATE_BEHIND_TRANSACTION\x10\bB\t\n" +
 	"\a_behind\"\x8e\x01\n" +
 	"\x0eRedriveRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +

@@ -88,6 +88,14 @@ impl Desk {
         })?;
         self.until_kept(ticket).await?;
         let shown = self.unless_before(place, shown);
+        // What the queue is not given seems to it to wait, and later to be done.
+        if matches!(shown.state(), State::Waiting | State::Done)
+            && shown.tries == 0
+            && shown.reason.is_empty()
+            && let Some(kept) = Box::pin(self.gateway.kept_by_transaction(place)).await
+        {
+            return Ok(kept);
+        }
         match shown.state() {
             State::Done if dead > 0 => match self.find_letter(place).await? {
                 Some(letter) => Ok(v1::GetQueuedEventResponse {

@@ -10,4 +10,5 @@ mod events_at;
 mod load;
 mod reader;
 mod receive;
+mod transactions;
 mod wake;

@@ -74,6 +74,8 @@ test('where an event is, and why, is told in a sentence', () => {
       'It is in the dead letters: 5 tries failed, the last because: no mail.',
     ],
     [{ state: At.DEAD, reason: 'no JSON' }, 'It is in the dead letters: no JSON.'],
+    [{ state: At.NO_EVENT, reason: 'it was aborted' }, 'It is not handed out: it was aborted.'],
+    [{ state: At.BEHIND_TRANSACTION }, 'It waits for the end of an open transaction.'],
   ] as const) {
     expect(whyText(create(GetQueuedEventResponseSchema, answer), nameOf, NOW).text).toBe(said);
   }

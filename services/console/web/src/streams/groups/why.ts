@@ -100,6 +100,10 @@ export function whyText(
       return { tone: 'good', text: 'It is done, and does not come again.' };
     case At.DEAD:
       return { tone: 'bad', text: `It is in the dead letters${failed && `: ${failed}`}.` };
+    case At.NO_EVENT:
+      return { tone: 'good', text: `It is not handed out: ${answer.reason}.` };
+    case At.BEHIND_TRANSACTION:
+      return { tone: 'busy', text: 'It waits for the end of an open transaction.' };
     default:
       return { tone: 'unknown', text: 'The node says it in a way that this console does not know.' };
   }

@@ -1,0 +1,62 @@
+//! What transactions have to do with an offset that somebody asks about. A queue knows nothing of them: it is given what is committed.
+
+use meridian_coordination::queue::jobs::Place;
+use meridian_storage::index::Fate;
+use meridian_wire::v1;
+use v1::get_queued_event_response::State;
+
+use crate::gateway::Gateway;
+use crate::region::lane_read::LaneBatch;
+
+impl Gateway {
+    /// Why no worker gets what is at a place, if a transaction is the reason and the lane can be read now.
+    pub(super) async fn kept_by_transaction(&self, place: Place) -> Option<v1::GetQueuedEventResponse> {
+        let Place { lane, offset } = place;
+        if !self.knows_transactions() {
+            return None;
+        }
+        let (batches, _, room) = self.read_batches(lane, offset).await.ok()?;
+        let why_none = no_event(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
+        drop((batches, room));
+        if let Some(reason) = why_none {
+            let (state, reason) = (State::NoEvent.into(), reason.to_owned());
+            return Some(v1::GetQueuedEventResponse { state, reason, ..Default::default() });
+        }
+        let extents = self.extents(lane.stream, [self.shard_of(lane)?], None).await.ok()?;
+        let first = self.held_up_at(extents.iter().find(|extent| extent.lane == lane)?)?;
+        let state = State::BehindTransaction.into();
+        (first <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
+    }
+}
+
+/// Why nothing of a batch is ever handed out.
+fn no_event(batch: &LaneBatch) -> Option<&'static str> {
+    match batch.fate {
+        Fate::Aborted => Some("its transaction was aborted"),
+        Fate::Unknown => Some("this region does not know how its transaction has ended"),
+        Fate::Committed if batch.is_hidden() => Some("this offset is no event, but the end of a transaction"),
+        Fate::Committed | Fate::Open => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::{BatchBuilder, Codec, Event, Marker, within_transaction};
+    use meridian_types::{Offset, ProducerEpoch, ProducerId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn markers_and_what_was_not_committed_are_told_apart_from_events() {
+        let mut events = BatchBuilder::new(Codec::None);
+        events.push(&Event::default()).unwrap();
+        let events = within_transaction(events.build().unwrap());
+        let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
+        let marker = Marker { producer, epoch, is_committed: false, number: 1, fences: false };
+        let said = |batch, fate| no_event(&LaneBatch { base: Offset(0), events: 1, hlc: 1, batch, fate });
+        assert!(said(marker.batch(Timestamp(1)).unwrap(), Fate::Committed).unwrap().contains("the end of"));
+        assert!(said(events.clone(), Fate::Aborted).unwrap().contains("aborted"));
+        assert!(said(events.clone(), Fate::Unknown).unwrap().contains("does not know"));
+        assert_eq!((said(events.clone(), Fate::Committed), said(events, Fate::Open)), (None, None));
+    }
+}

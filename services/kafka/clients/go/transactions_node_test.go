@@ -1,0 +1,141 @@
+package clients
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+// The node that coordinates a service's transactions and its group dies while one is open: each input is in the output once.
+func TestNodeDiesInTransaction(t *testing.T) {
+	const count, partitions = 400, 4
+	ctx := limited(t)
+	client := connect(t, "us", kgo.RecordPartitioner(kgo.ManualPartitioner()))
+	admin := kadm.NewClient(client)
+	topic := create(ctx, t, client)
+	copies := topic + "-copies"
+	if _, err := admin.CreateTopic(ctx, partitions, -1, nil, copies); err != nil {
+		t.Fatal(err)
+	}
+	inputs := numbered(topic, 0, count)
+	for n, record := range inputs {
+		record.Partition = int32(n % partitions)
+	}
+	produce(ctx, t, client, inputs...)
+
+	node, group := sharedCoordinator(ctx, t, admin, topic)
+	kill := sync.OnceFunc(func() {
+		// Of a node that another test has killed, the new process is named only once it is ready.
+		until(ctx, t, "the node is killed", func() bool { return syscall.Kill(process(t, int(node)), syscall.SIGKILL) == nil })
+	})
+	written := 0
+	service := copier{from: topic, to: copies, group: group, inputs: count, wrote: func(records int) {
+		if written += records; written >= count/4 {
+			kill()
+		}
+	}}
+	// As a service is started again that has ended with an error.
+	until(ctx, t, "all is copied", func() bool {
+		err := service.run(ctx, t, admin)
+		if err != nil {
+			t.Logf("the service begins anew: %v", err)
+		}
+		return err == nil
+	})
+	until(ctx, t, "the node is back", func() bool {
+		_, err := client.Broker(int(node)).Request(ctx, kmsg.NewPtrMetadataRequest())
+		return err == nil
+	})
+
+	// Behind all copies in each partition: one that is there twice would come in the place of these.
+	last := numbered(copies, count, count+partitions)
+	for n, record := range last {
+		record.Partition = int32(n)
+	}
+	produce(ctx, t, client, last...)
+	gets(ctx, t, reader(t, "us", copies, kgo.ReadCommitted()), numbered(copies, 0, count+partitions))
+}
+
+// sharedCoordinator finds the node that coordinates a transactional id, and a group that it coordinates too.
+func sharedCoordinator(ctx context.Context, t *testing.T, admin *kadm.Client, id string) (node int32, group string) {
+	t.Helper()
+	tried := 0
+	until(ctx, t, "a group has the coordinator of transactions", func() bool {
+		tried++
+		group = fmt.Sprint(id, "-", tried)
+		first, second := admin.FindTxnCoordinators(ctx, id)[id], admin.FindGroupCoordinators(ctx, group)[group]
+		node = first.NodeID
+		return first.Err == nil && second.Err == nil && second.NodeID == node
+	})
+	return node, group
+}
+
+// copier is a service that copies a topic in transactions. Its transactional id is that topic's name.
+type copier struct {
+	from, to, group string
+	inputs          int64
+	// It is called in each transaction, once its records are stored.
+	wrote func(records int)
+}
+
+// run copies until the group is behind all inputs, or until the client cannot go on.
+func (c copier) run(ctx context.Context, t *testing.T, admin *kadm.Client) error {
+	session, err := kgo.NewGroupTransactSession(settings(t, "us",
+		kgo.TransactionalID(c.from), kgo.ConsumerGroup(c.group), kgo.ConsumeTopics(c.from), kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
+		kgo.HeartbeatInterval(200*time.Millisecond), kgo.SessionTimeout(6*time.Second), kgo.FetchMaxWait(200*time.Millisecond),
+		kgo.RetryBackoffFn(func(int) time.Duration { return 250 * time.Millisecond }),
+	)...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer session.Close()
+	// This aborts what the run before has left open. The group's positions would wait for that, and nothing would come.
+	if _, _, err := session.Client().ProducerID(ctx); err != nil {
+		return err
+	}
+	for ctx.Err() == nil {
+		moment, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+		// Among its errors is that the member was lost. It joins anew by itself.
+		records := session.PollRecords(moment, 40).Records()
+		cancel()
+		if len(records) == 0 {
+			if c.isDone(ctx, admin) {
+				return nil
+			}
+		} else if err := c.transact(ctx, session, records); err != nil {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+func (c copier) transact(ctx context.Context, session *kgo.GroupTransactSession, records []*kgo.Record) error {
+	if err := session.Begin(); err != nil {
+		return err
+	}
+	var copies []*kgo.Record
+	for _, record := range records {
+		copies = append(copies, &kgo.Record{Topic: c.to, Key: record.Key, Value: record.Value})
+	}
+	if err := session.ProduceSync(ctx, copies...).FirstErr(); err != nil {
+		return err
+	}
+	c.wrote(len(copies))
+	// After UNKNOWN_MEMBER_ID the session aborts without an error, and these inputs come again.
+	_, err := session.End(ctx, kgo.TryCommit)
+	return err
+}
+
+func (c copier) isDone(ctx context.Context, admin *kadm.Client) bool {
+	positions, err := admin.FetchOffsets(ctx, c.group)
+	var handled int64
+	positions.Each(func(position kadm.OffsetResponse) { handled += max(position.At, 0) })
+	return err == nil && handled == c.inputs
+}

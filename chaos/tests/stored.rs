@@ -1,17 +1,22 @@
 //! What releases have stored opens whole in this build, and goes on in it. Each archive in `stored/` is a world that a release
 //! wrote, with what it read there itself; `stored/pack.sh` makes that of the next one.
 
+// Not as `support::kafka`: rustfmt would look for that in `stored/`.
+#[path = "support/kafka.rs"]
+mod kafka;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{World, get, until};
+use meridian_chaos::{World, free_ports, get, meridian, until};
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::v1::publish_batches_response::Result as Answer;
 use meridian_sdk::v1::subscribe_request::Request;
 use meridian_sdk::v1::subscribe_response::Response;
 use meridian_sdk::v1::{self, subscribe_start::From};
+use meridian_sdk::{Client, ClientOptions};
 
 const STREAMS: [&str; 3] = ["orders", "grown", "large"];
 const WITHIN: Duration = Duration::from_secs(60);
@@ -114,6 +119,27 @@ async fn repeat_the_last(endpoint: String, stream: &str, region: u32) {
     }
 }
 
+async fn feature_level(world: &World) -> u32 {
+    let client = Client::connect(world.endpoints("us"), ClientOptions::default()).expect("endpoints");
+    client.admin().world(Duration::ZERO).await.expect("the node runs").feature_level
+}
+
+fn until_indexes_are_of(world: &World, format: u32) {
+    for region in world.regions() {
+        let folder = world.node_folder(&region).to_str().expect("a path in UTF-8");
+        until(&format!("the index of {region} is of format {format}"), WITHIN, || {
+            let told =
+                Command::new(meridian()).args(["disk", "inspect", "--data", folder, "--json"]).output();
+            let told = told.expect("the binary can be started");
+            match serde_json::from_slice::<serde_json::Value>(&told.stdout) {
+                Ok(found) if found["index_format"] == format => Ok(()),
+                Ok(found) => Err(found["index_format"].to_string()),
+                Err(_) => Err(String::from_utf8_lossy(&told.stderr).into_owned()),
+            }
+        });
+    }
+}
+
 fn goes_on(archive: &Path) {
     let mut world = World::open(|folder| {
         unpack(archive, folder);
@@ -137,6 +163,11 @@ fn goes_on(archive: &Path) {
     let _ = world.cli(&["stream", "delete", "grown"]).ok();
     world.publish("eu", "orders", &["1".to_owned(), "2".to_owned()], &[]);
     empty_files(&world, "large");
+    let listener = format!("127.0.0.1:{}", free_ports(1)[0]);
+    world.edit_config("us", |config| {
+        let listen = config["listen"].as_table_mut().expect("a section");
+        listen.insert("kafka".to_owned(), listener.as_str().into());
+    });
     world.kill9("us");
     world.terminate("eu");
     world.terminate("ap");
@@ -154,6 +185,17 @@ fn goes_on(archive: &Path) {
         "{} are kept",
         rest.len()
     );
+
+    // The first transaction raises the feature level again, and the format of each index that its marker comes to.
+    until_indexes_are_of(&world, 3);
+    assert!(runtime.block_on(feature_level(&world)) < 10);
+    let before = consume(&world, "eu", "orders", "start");
+    kafka::commit_nothing(&listener, "orders");
+    assert_eq!(runtime.block_on(feature_level(&world)), 10);
+    until_indexes_are_of(&world, 4);
+    world.kill9("eu");
+    world.start_again("eu");
+    assert!(consume(&world, "eu", "orders", "start") == before, "a transaction changes what was there");
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::sync::{Arc, Barrier};
 use bytes::Bytes;
 use index_model::{World, lanes_in, mark, shards};
 use meridian_storage::index::{
-    Batch, CursorKind, Family, FrameEffects, Index, IndexError, KeyValue, MemoryKeyValue, RowError, Usage,
-    keys,
+    Batch, CursorKind, Family, FrameEffects, Index, IndexError, KeyValue, MemoryKeyValue, RowError,
+    TransactionStep, Usage, keys,
 };
 use meridian_storage::{Chain, Frame, FrameHeader, Place};
 use meridian_types::{Offset, ProducerEpoch, ProducerId, Seq, ShardNo, TenantId, Timestamp};
@@ -254,6 +254,28 @@ fn a_newer_format_is_refused_unchanged() {
     assert_eq!(refused, Some(IndexError::NewerFormat { found: keys::FORMAT + 1, known: keys::FORMAT }));
     kv.crash();
     assert_eq!(kv.get(Family::Default, keys::FORMAT_KEY), Ok(None), "the refusal has flushed");
+}
+
+#[test]
+fn an_index_of_format_3_opens_and_stays_one_until_its_first_transaction() {
+    let (kv, index) = open();
+    let is_of =
+        |format: u32| kv.get(Family::Default, keys::FORMAT_KEY) == Ok(Some(format.to_le_bytes().to_vec()));
+    let frames = one_lane(&mut World::new(1), 4);
+    let (shard, lane) = (frames[0].header.shard_id(), frames[0].header.lane());
+    index.apply(shard, &frames[..2]).expect("frames");
+    index.trim(lane, frames[1].header.base_offset, Timestamp(1)).expect("a trim");
+    index.flush().expect("a flush");
+
+    let index = Index::open(kv.clone()).expect("an index of format 3");
+    index.apply(shard, &frames[2..3]).expect("a frame");
+    assert!(is_of(3), "the release before can still open it");
+    let transaction = Some(TransactionStep::Events(ProducerId(1), ProducerEpoch(0)));
+    index.apply(shard, &[FrameEffects { transaction, ..frames[3].clone() }]).expect("a frame");
+    assert_eq!(index.first_open(lane), Ok(Some(frames[3].header.base_offset)));
+    assert_eq!(index.read_lane(lane, frames[1].header.base_offset, usize::MAX).expect("frames").len(), 3);
+    kv.crash();
+    assert!(is_of(4), "and from now on not, whatever is lost");
 }
 
 /// As format 1 has them: a row for each frame.

@@ -6,6 +6,8 @@
 //!
 //! A batch is walked once, by the gateway, with [`accept`]. After that only [`stamp`] changes it, in the two fields
 //! that lie outside its checksum.
+//!
+//! [`group_ids`] is the other thing of Kafka's that both its listener and the import from it have to know.
 
 mod builder;
 mod codec;
@@ -15,6 +17,7 @@ mod decompress;
 mod error;
 mod event;
 mod foreign;
+pub mod group_ids;
 mod journey;
 pub mod layout;
 mod limits;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use meridian_batch::group_ids;
 use meridian_sdk::{Admin, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, StreamName};
 
@@ -14,7 +15,7 @@ use crate::partition::PartitionCopy;
 /// How a group stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRow {
-    /// Its name.
+    /// Its id in Kafka.
     pub group: String,
     /// Whether it can switch.
     pub state: GroupState,
@@ -33,7 +34,7 @@ pub enum GroupState {
     Moved,
     /// It has members in Kafka and reads here too.
     InBoth,
-    /// No group of the bus can have its name.
+    /// Its id is too long for a name of the bus, or that name is the id of another group.
     BadName,
 }
 
@@ -68,6 +69,7 @@ impl Groups {
         self.moved.retain(|key| here.contains_key(key));
         self.moved.extend(here.into_iter().filter(|(_, is_in_use)| *is_in_use).map(|(key, _)| key));
 
+        let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut rows = Vec::new();
         for Group { name, has_members, positions } in groups {
             let (mut by_stream, mut waits) = (BTreeMap::<&str, Positions>::new(), false);
@@ -79,13 +81,13 @@ impl Groups {
             if by_stream.is_empty() {
                 continue;
             }
-            if StreamName::new(name.as_str()).is_err() {
+            let Some(own) = name_here(&name, &ids) else {
                 rows.push(GroupRow { group: name, state: GroupState::BadName });
                 continue;
-            }
+            };
             let mut has_moved = false;
             for (stream, wanted) in by_stream {
-                has_moved |= !self.set(admin, (stream.to_owned(), name.clone()), wanted).await?;
+                has_moved |= !self.set(admin, (stream.to_owned(), own.to_string()), wanted).await?;
             }
             let state = match (has_moved, has_members) {
                 (true, true) => GroupState::InBoth,
@@ -127,6 +129,11 @@ impl Groups {
     }
 }
 
+/// The name of a group here, by which the Kafka listener finds it too. `ids`: of all groups, of which no two may share their positions.
+fn name_here(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
+    group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
+}
+
 /// Whether somebody else has brought a group further here than it is in Kafka: members that came and went unseen, or readers that are none.
 fn has_gone_on(here: &[v1::CommittedLane], set: Option<&Positions>, wanted: &Positions) -> bool {
     here.iter().any(|committed| {
@@ -141,6 +148,16 @@ fn has_gone_on(here: &[v1::CommittedLane], set: Option<&Positions>, wanted: &Pos
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_id_that_is_no_name_is_escaped_unless_another_group_is_called_so() {
+        let ids = HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
+        let here = |id: &str| name_here(id, &ids).map(|name| name.to_string());
+        assert_eq!(here("billing").as_deref(), Some("billing"));
+        assert_eq!(here("my group").as_deref(), Some("_kafka.my_20group"));
+        assert_eq!(here("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
+        assert_eq!((here("a b"), here(&" ".repeat(81))), (None, None));
+    }
 
     #[test]
     fn a_group_goes_back_only_from_where_the_import_has_put_it() {

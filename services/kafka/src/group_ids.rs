@@ -1,93 +1,14 @@
-//! The ids that Kafka's clients give groups, which are any text, and the names of the bus's groups, which are as those of streams. Pure.
-//!
-//! An id that is such a name is the name. Any other is escaped: `my group` is `_kafka.my_20group`. Since every name is an id too, that one is a
-//! second id of the same group. No two ids that need an escape share a name.
+//! The names that [`meridian_batch::group_ids`] gives Kafka's groups, with a refusal as the bus has them. Pure.
 
+pub(crate) use meridian_batch::group_ids::id_of;
 use meridian_types::StreamName;
-use meridian_types::limits::NAME_BYTES;
 use meridian_wire::{ApiError, Reason};
-
-/// What escaped names begin with.
-const ESCAPED: &str = "_kafka.";
-/// Stands before the two hex digits of a byte.
-const MARK: char = '_';
 
 /// The bus's name for a client's id.
 ///
 /// # Errors
 /// INVALID_ARGUMENT: it is empty, or too long.
 pub(crate) fn name_of(id: &str) -> Result<StreamName, ApiError> {
-    let escape = || (1..=NAME_BYTES).contains(&id.len()).then(|| escaped(id));
-    StreamName::new(id).ok().or_else(|| StreamName::new(escape()?).ok()).ok_or_else(|| {
-        let most = NAME_BYTES - ESCAPED.len();
-        let message = format!(
-            "a group's id has 1 to {NAME_BYTES} bytes; one that no stream could be called has at most {most}, and each byte but a-z A-Z 0-9 . - \
-             counts as three"
-        );
-        ApiError::new(Reason::InvalidArgument, message)
-    })
-}
-
-/// What clients call a group of the bus.
-pub(crate) fn id_of(name: &str) -> String {
-    let leads_back = |id: &String| name_of(id).is_ok_and(|back| back.as_str() == name);
-    unescaped(name).filter(leads_back).unwrap_or_else(|| name.to_owned())
-}
-
-fn escaped(id: &str) -> String {
-    let mut name = ESCAPED.to_owned();
-    for byte in id.bytes() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
-            name.push(char::from(byte));
-        } else {
-            name.push_str(&format!("{MARK}{byte:02x}"));
-        }
-    }
-    name
-}
-
-fn unescaped(name: &str) -> Option<String> {
-    let mut parts = name.strip_prefix(ESCAPED)?.split(MARK);
-    let mut id = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, plain) = part.split_at_checked(2)?;
-        id.push(u8::from_str_radix(digits, 16).ok()?);
-        id.extend_from_slice(plain.as_bytes());
-    }
-    String::from_utf8(id).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_id_is_found_again_by_its_name() {
-        for (id, name) in [
-            ("my group", "_kafka.my_20group"),
-            ("a,b:c/d_e", "_kafka.a_2cb_3ac_2fd_5fe"),
-            ("-x", "_kafka.-x"),
-            ("ü", "_kafka._c3_bc"),
-        ] {
-            assert_eq!((name_of(id).unwrap().as_str(), id_of(name).as_str()), (name, id));
-            assert_eq!(name_of(name).unwrap().as_str(), name);
-        }
-    }
-
-    #[test]
-    fn a_name_that_is_no_escape_is_its_own_id() {
-        for name in
-            ["billing", "my_20group", "_kafka.", "_kafka.a", "_kafka.a_2", "_kafka.a_2C", "_kafka._ff"]
-        {
-            assert_eq!((name_of(name).unwrap().as_str(), id_of(name).as_str()), (name, name));
-        }
-    }
-
-    #[test]
-    fn an_id_is_neither_empty_nor_too_long() {
-        assert!(name_of(&"x".repeat(NAME_BYTES)).is_ok() && name_of(&" ".repeat(80)).is_ok());
-        for id in [String::new(), "x".repeat(NAME_BYTES + 1), " ".repeat(81)] {
-            assert_eq!(name_of(&id).unwrap_err().reason, Reason::InvalidArgument);
-        }
-    }
+    meridian_batch::group_ids::name_of(id)
+        .map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))
 }

@@ -142,7 +142,10 @@ fn of_group(state: GroupState) -> (&'static str, &'static str) {
         GroupState::InBoth => {
             ("in_both", "reads both here and in Kafka, and handles events twice: stop one side")
         }
-        GroupState::BadName => ("bad_name", "is left out: names of groups have only a-z A-Z 0-9 . _ -"),
+        GroupState::BadName => (
+            "bad_name",
+            "is left out: once escaped, its id is too long for a name, or is that of another group",
+        ),
     }
 }
 

@@ -19,8 +19,8 @@ const BUFFER: usize = 256 * 1024;
 /// So many events are looked through for a field, or so many bytes of them, before any is published.
 const FIRST_LINES: usize = 1000;
 const FIRST_BYTES: usize = 8 * EVENT_BYTES;
-/// An event may take more in a file than published: spaces, escapes, base64.
-const VALUE_BYTES: usize = 8 * EVENT_BYTES;
+/// An event may take so many times more in a file than published: spaces, escapes, base64.
+const IN_A_FILE: usize = 8;
 
 /// What else may be done with what is no JSON.
 const AS_TEXT: &str = "; `meridian publish --text` takes lines of plain text as they stand";
@@ -43,6 +43,8 @@ pub struct Events {
     values: Values,
     /// What is made of them. Its form is known once the first event is.
     pub reading: Reading,
+    /// The largest that may be published.
+    event_bytes: usize,
     /// Values so far, those that were left out too.
     count: u64,
     /// Whether an event had the fields that were named, or none needs to.
@@ -55,18 +57,20 @@ pub struct Events {
 impl Events {
     /// Events that were not looked at yet.
     pub fn new(bytes: unpack::Bytes, reading: Reading, holds_back: Arc<AtomicBool>) -> Self {
+        let event_bytes = reading.event_bytes.unwrap_or(EVENT_BYTES);
         Self {
             bytes: Some(bytes),
             text: None,
             buffer: vec![0; BUFFER],
             values: match reading.form {
-                Form::Text => Values::of_lines(VALUE_BYTES),
-                form => Values::new(form == Form::Verbatim, VALUE_BYTES),
+                Form::Text => Values::of_lines(IN_A_FILE * event_bytes),
+                form => Values::new(form == Form::Verbatim, IN_A_FILE * event_bytes),
             },
             has_key: reading.may_lack_fields || reading.named.key.is_none(),
             has_time: reading.may_lack_fields || reading.named.time.is_none(),
             holds_back,
             reading,
+            event_bytes,
             count: 0,
         }
     }
@@ -175,8 +179,8 @@ impl Events {
         if let Some(trace) = trace {
             event = event.with_trace(trace);
         }
-        if size(&event) > EVENT_BYTES {
-            return Err(broken(too_large()));
+        if size(&event) > self.event_bytes {
+            return Err(broken(too_large(self.event_bytes)));
         }
         Ok(Some(Line { number, index: self.count, event }))
     }
@@ -239,8 +243,8 @@ fn on_one_line(text: Bytes) -> Bytes {
     Bytes::from(line)
 }
 
-fn too_large() -> String {
-    format!("an event of more than {EVENT_BYTES} bytes (key, value and headers together), which is the limit")
+fn too_large(limit: usize) -> String {
+    format!("an event of more than {limit} bytes (key, value and headers together), which is the limit")
 }
 
 #[cfg(test)]
@@ -370,15 +374,25 @@ mod tests {
         assert_eq!((lines.len(), broken), (2, None));
         let (lines, broken) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
         assert_eq!(lines.len(), 1);
-        assert_eq!(broken.map(|b| (b.number, b.reason)), Some((2, too_large())));
+        assert_eq!(broken.map(|b| (b.number, b.reason)), Some((2, too_large(EVENT_BYTES))));
         // The key counts too.
         let (_, broken) = read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), keyed("k"));
-        assert_eq!(broken.map(|b| b.reason), Some(too_large()));
+        assert_eq!(broken.map(|b| b.reason), Some(too_large(EVENT_BYTES)));
         // Endless, and no newline anywhere.
         let mut endless = events(io::repeat(b'1'), Reading::default());
         assert!(
             matches!(endless.chunk(), (lines, Some(End::Broken(Broken { number: 1, .. }))) if lines.is_empty())
         );
+    }
+
+    #[test]
+    fn the_limit_is_that_of_the_stream() {
+        let limit = 2 * EVENT_BYTES;
+        let reading = Reading { form: Form::Text, event_bytes: Some(limit), ..Reading::default() };
+        let fits = "x".repeat(limit);
+        let (lines, broken) = read_with(format!("{fits}\n{fits}x\n"), reading);
+        assert_eq!(lines.len(), 1);
+        assert_eq!(broken.map(|b| (b.number, b.reason)), Some((2, too_large(limit))));
     }
 
     #[test]

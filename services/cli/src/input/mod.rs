@@ -59,6 +59,8 @@ pub struct Reading {
     pub trace: Option<Trace>,
     /// So many events are left out at the beginning.
     pub skip: u64,
+    /// The largest event that the stream takes; none: that which every stream takes.
+    pub event_bytes: Option<usize>,
 }
 
 /// What a file's values are.

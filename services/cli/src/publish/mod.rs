@@ -133,7 +133,7 @@ fn trace(variable: impl Fn(&str) -> Option<String>) -> Option<Trace> {
 }
 
 impl Args {
-    fn reading(&self) -> Reading {
+    fn reading(&self, event_bytes: usize) -> Reading {
         Reading {
             named: Named { key: self.key_field.clone(), time: self.time_field.clone() },
             may_lack_fields: self.allow_missing,
@@ -146,6 +146,7 @@ impl Args {
             headers: self.header.clone(),
             trace: trace(|name| std::env::var(name).ok()),
             skip: self.skip,
+            event_bytes: Some(event_bytes),
         }
     }
 }
@@ -193,7 +194,7 @@ pub async fn run(args: Args) -> Outcome {
     let (sent, deliveries) = mpsc::unbounded_channel();
     let counter = tokio::spawn(count(deliveries, Arc::clone(&tally)));
     let has_metadata = Arc::clone(&input.has_metadata);
-    let lines = input.read(args.reading());
+    let lines = input.read(args.reading(publisher.event_bytes()));
     let keyless = AtomicU64::new(0);
     let end = {
         let work = send_all(&publisher, lines, sent, tally.lock().failed(), args.rate, &keyless, &signals);

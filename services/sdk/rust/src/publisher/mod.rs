@@ -154,6 +154,11 @@ impl Publisher {
         self.shared.core.lock().partitions()
     }
 
+    /// The largest event that it takes, in bytes of key, value and headers: the stream's limit when the publisher was made.
+    pub fn event_bytes(&self) -> usize {
+        self.shared.core.lock().event_bytes()
+    }
+
     /// Takes an event, once there is room for it, and gives what will be its acknowledgement. Events that one caller
     /// sends one after the other keep their order within a partition.
     ///

@@ -22,6 +22,11 @@ impl<W: Waiters> Core<W> {
         self.partitions.len() as u32
     }
 
+    /// The largest event that each of them takes.
+    pub(crate) fn event_bytes(&self) -> usize {
+        self.settings.event_bytes
+    }
+
     /// The stream has so many partitions, or had: a node may be behind.
     pub(crate) fn on_partitions(&mut self, now: Instant, count: u32) {
         if count <= self.partitions()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Limits, Marker, Producer, Sequence, accept,
+    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Marker, Producer, Sequence, accept,
     accept_in_transaction,
 };
 use meridian_metadata::catalog::StreamRow;
@@ -207,7 +207,7 @@ impl Gateway {
         batch: Bytes,
         awaited: Awaited,
     ) -> Result<CheckedBatch, ApiError> {
-        let accepted = accept(batch, &Limits::DEFAULT);
+        let accepted = accept(batch, &self.limits_of(stream, Sender::Client(None)));
         self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
     }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use meridian_node::config::{ByteSize, Span};
+use meridian_types::limits::{EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1::get_queued_event_response::State;
 use meridian_wire::v1::group_service_client::GroupServiceClient;
@@ -204,6 +205,26 @@ async fn stored(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
             _ => {}
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_event_is_whole_in_the_dead_letters() {
+    let node = TestNode::start().await;
+    let labels = [(MESSAGE_BYTES_LABEL.to_owned(), (3 * EVENT_BYTES).to_string())].into();
+    let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
+    let request = v1::CreateStreamRequest { stream: Some(named("jobs")), settings, timeout_ms: 0 };
+    node.streams().create_stream(request).await.unwrap();
+    put(&node, v1::QueueSettings::default()).await;
+    node.publish(publish_of("jobs", vec![value_event(&"x".repeat(2 * EVENT_BYTES))])).await.unwrap();
+    let leased = one(&node, wish("a")).await;
+    settle(queues(&node), &leased, Outcome::Reject("too much".into())).await.unwrap();
+    until("it is in the dead letters", async || {
+        let group = group(&node).await;
+        group.lag.unwrap().events == 0 && group.queue_counts.unwrap().dead == 1
+    })
+    .await;
+    let letters = stored(&node, "jobs.billing.dead").await;
+    assert_eq!((letters.len(), letters[0].value.as_deref().map(<[u8]>::len)), (1, Some(2 * EVENT_BYTES)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,38 +5,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{
-    BatchBuilder, BatchError, Codec, Event, Header, Limits, Producer, Record, Sequence, decode,
-    outside_transaction,
-};
+use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
+use meridian_coordination::queue::hash_of;
 use meridian_coordination::queue::jobs::Place;
-use meridian_coordination::queue::letters::{Condemned, Letter, LetterBatch, letter_of, read_letter};
+use meridian_coordination::queue::letters::{Letter, LetterBatch, read_letter};
 use meridian_coordination::queue::redrive::{Driven, Next, Part};
-use meridian_coordination::queue::{Content, hash_of};
 use meridian_metadata::catalog::{Change, CreateStream, Outcome, StreamRow, StreamSettings};
-use meridian_types::limits::BATCH_BYTES;
+use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::{Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use super::desk::Desk;
 use super::events_at::Contents;
-use crate::publish::batch::{Awaited, batch_error};
+use super::letter_batch::{Draft, FULL_BYTES, event_of};
+use crate::publish::batch::{Awaited, Sender, batch_error};
 use crate::region::lane_read::{LaneBatch, damaged};
 
 /// Dead letters of a batch.
 const AT_ONCE: usize = 100;
-/// No more are added to a batch of this size.
-const FULL_BYTES: usize = 4 << 20;
 const STORED_WITHIN: Duration = Duration::from_secs(10);
 const KNOWN_WITHIN: Duration = Duration::from_secs(5);
 /// How often it is looked whether the queue knows by now that a letter is stored.
 const EARLY: Duration = Duration::from_millis(50);
 const KEPT_FOR: Duration = Duration::from_secs(14 * 24 * 3600);
-/// The longest key of an event that has no room for more.
-const KEY_BYTES: usize = 512 * 1024;
-/// Says what a dead letter lacks that would be too large with what it says.
-const LEFT_OUT: &str = "meridian-dead-left-out";
 
 /// A dead letter, and the key that its event has.
 struct Found {
@@ -72,7 +64,7 @@ impl Desk {
         // What was to be published together before is again.
         let most = if before.is_none() { FULL_BYTES } else { usize::MAX };
         let places = letters.iter().map(|letter| letter.place);
-        let Contents { mut found, late, left } = self.contents(places, most).await;
+        let Contents { found, late, left } = self.contents(places, most).await;
         if before.is_none() {
             letters.retain(|letter| !late.contains(&letter.place.lane) && !left.contains(&letter.place));
         }
@@ -86,7 +78,15 @@ impl Desk {
             (None, None) => (self.gateway.producers().next()?, Sequence::ZERO),
         };
         let by = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
-        let encoded = self.encode(&mut letters, &mut found, by)?;
+        let stream = self.own_stream().map(|row| row.name.to_string()).unwrap_or_default();
+        let events = found.into_iter().map(|(place, content)| (place, event_of(content))).collect();
+        let draft = Draft { stream: &stream, queue: &self.id.name, producer: by, letters: &letters, events };
+        let limits = self.gateway.limits_of(&row, Sender::Client(None));
+        let encoded = if before.is_none() { draft.encode(limits) } else { draft.encode_again(limits) };
+        let (encoded, count) = encoded.map_err(batch_error)?;
+        // Its events are not held while the batch is stored.
+        drop(draft);
+        letters.truncate(count);
         let letters = letters.iter().map(|letter| (letter.place, letter.number)).collect();
         let batch = LetterBatch { stream: row.id, producer, sequence, letters };
         if before.is_none() {
@@ -115,39 +115,9 @@ impl Desk {
         }
     }
 
-    /// A batch of the first letters. The others are left out.
-    fn encode(
-        &self,
-        letters: &mut Vec<Condemned>,
-        found: &mut BTreeMap<Place, Content>,
-        producer: Producer,
-    ) -> Result<Bytes, ApiError> {
-        let state = self.gateway.catalog().state();
-        let stream = state.stream(self.id.stream).map(|row| row.name.to_string()).unwrap_or_default();
-        let mut batch = BatchBuilder::new(Codec::None).with_producer(producer);
-        let mut count = 0;
-        for letter in letters.iter() {
-            if batch.bytes() >= FULL_BYTES {
-                break;
-            }
-            // Of what is not kept any more it says at least that it was.
-            let event = found.remove(&letter.place).map_or_else(Event::default, event_of);
-            let event = letter_of(event, letter, &stream, &self.id.name);
-            match batch.push(&event) {
-                Err(BatchError::EventTooLarge { .. } | BatchError::TooManyHeaders { .. }) => {
-                    let key = event.key.filter(|key| key.len() <= KEY_BYTES);
-                    let bare = Event { key, timestamp: event.timestamp, ..Event::default() };
-                    let mut bare = letter_of(bare, letter, &stream, &self.id.name);
-                    let left_out = Header { key: LEFT_OUT.into(), value: Some("value, headers".into()) };
-                    bare.headers.push(left_out);
-                    batch.push(&bare).map_err(batch_error)?;
-                }
-                pushed => pushed.map_err(batch_error)?,
-            }
-            count += 1;
-        }
-        letters.truncate(count);
-        batch.build().map_err(batch_error)
+    /// The queue's stream, unless it was deleted.
+    fn own_stream(&self) -> Option<Arc<StreamRow>> {
+        self.gateway.catalog().state().stream(self.id.stream).cloned()
     }
 
     /// The stream for dead letters, if it is there.
@@ -174,9 +144,15 @@ impl Desk {
         if let Some(row) = self.known_dead_stream(&name).await? {
             return Ok(row);
         }
+        let largest =
+            self.own_stream().map(|row| self.gateway.limits_of(&row, Sender::Client(None)).event_bytes);
+        let label = largest
+            .filter(|bytes| *bytes > EVENT_BYTES)
+            .map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.to_string()));
         let settings = StreamSettings {
             partitions: 1,
             retention_ms: u64::try_from(KEPT_FOR.as_millis()).ok(),
+            labels: label.into_iter().collect(),
             ..StreamSettings::default()
         };
         let change = Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings });
@@ -328,16 +304,6 @@ fn end_of(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
     let nowhere = || ApiError::new(Reason::Internal, "dead letters were published, and it is not said where");
     let (lane, offset) = first.ok_or_else(nowhere)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
-}
-
-fn event_of(Content { event, .. }: Content) -> Event {
-    let header = |header: v1::Header| Header { key: header.key, value: header.value };
-    Event {
-        key: event.key,
-        value: event.value,
-        headers: event.headers.into_iter().map(header).collect(),
-        timestamp: Timestamp(event.timestamp_ms),
-    }
 }
 
 fn letters_in(

@@ -7,6 +7,7 @@ mod care;
 mod dead_letters;
 pub(crate) mod desk;
 mod events_at;
+mod letter_batch;
 mod load;
 mod reader;
 mod receive;

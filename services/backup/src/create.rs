@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::archive::{Archive, Packs};
 use crate::before::Before;
 use crate::elsewhere::{OtherRegion, Shortened};
-use crate::extents::Extents;
+use crate::extents::{Beginnings, Extents};
 use crate::manifest::{Access, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, kept};
-use crate::pack::{Contents, Lack, Packer, Positions, Sealed};
+use crate::pack::{Contents, Lack, LaneName, Packer, Positions, Sealed};
 use crate::{BackupError, EventsOf, Place, Progress, Told, started};
 
 /// Streams that the cluster is asked about at once.
@@ -253,6 +253,7 @@ struct Copying<'a> {
     /// The backup that is being made.
     backup: u64,
     positions: Positions,
+    beginnings: Beginnings,
     packs: Vec<PackEntry>,
     lacking: Vec<Lack>,
     packer: Packer,
@@ -279,6 +280,7 @@ impl<'a> Copying<'a> {
             id,
             backup,
             positions: before.map(StreamEntry::positions).unwrap_or_default(),
+            beginnings: before.map(Beginnings::of).unwrap_or_default(),
             packs: before.map(|before| before.packs.clone()).unwrap_or_default(),
             lacking: before.map(|before| before.lacking.clone()).unwrap_or_default(),
             packer: Packer::default(),
@@ -299,6 +301,7 @@ impl<'a> Copying<'a> {
 
     fn take(&mut self, entry: PackEntry, contents: Contents) {
         self.positions.take(&contents.lanes);
+        contents.lanes.iter().for_each(|part| self.beginnings.note(part.lane, part.from));
         self.lacking.extend(contents.lacking);
         self.packs.push(entry);
     }
@@ -335,6 +338,14 @@ impl<'a> Copying<'a> {
             true => StartFrom::Start,
             false => StartFrom::Cursor(self.positions.cursor(self.id)),
         };
+        if !is_at_the_start {
+            // Lanes that the cursor does not name are read from offset 0 on, also if what comes first there was aborted.
+            for lane in left.keys().map(|lane| LaneName::from(*lane)) {
+                if !self.positions.0.contains_key(&lane) {
+                    self.beginnings.note(lane, Offset::ZERO);
+                }
+            }
+        }
         let options = ConsumerOptions { from, timeout: patience, ..ConsumerOptions::default() };
         let mut consumer = client.consumer(name, options)?;
         let mut came = Instant::now();
@@ -370,6 +381,7 @@ impl<'a> Copying<'a> {
                 && let Some(cursor) = consumer.cursor()
             {
                 self.packer.begin_at(cursor, &self.positions);
+                cursor.lanes().for_each(|(lane, first)| self.beginnings.note(lane.into(), first));
             }
             if self.packer.is_full() {
                 self.store().await?;
@@ -413,13 +425,19 @@ impl<'a> Copying<'a> {
             self.store().await?;
         }
         self.stored().await?;
+        let lanes = self.positions.0.iter().map(|(&lane, &reached)| LaneEntry {
+            lane,
+            reached,
+            first: self.beginnings.first(lane, &self.lacking),
+        });
+        let lanes: Vec<LaneEntry> = lanes.collect();
         Ok(StreamEntry {
             id: self.id,
             tenant: tenant.to_owned(),
             name: name.to_owned(),
             partitions: settings.partitions,
             settings: kept(settings),
-            lanes: self.positions.0.into_iter().map(|(lane, reached)| LaneEntry { lane, reached }).collect(),
+            lanes,
             packs: self.packs,
             lacking: self.lacking,
             as_of: None,

@@ -283,6 +283,26 @@ async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
 }
 
 #[tokio::test]
+async fn offsets_that_transactions_took_are_not_taken_for_lost_events() {
+    let folder = TempDir::new().unwrap();
+    let archive = archive(&folder).await;
+    // Between the batches are markers and aborted events, which no reader gets.
+    let mut first = copying(&archive, STREAM, 1, None).await;
+    first.stores(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
+    let first = first.ends().await;
+    archive.seal(&backup(1, 1000, &[&first])).await.unwrap();
+    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
+    second.stores(&[batch(0, 20, 5)]).await;
+    let second = second.ends().await;
+    archive.seal(&backup(2, 2000, &[&second])).await.unwrap();
+
+    assert!(Extents::of(&second).are_from_the_start(&second.positions().cursor(STREAM)));
+    let found = prunable(&place(&folder), Keep::default()).await.unwrap();
+    assert_eq!(found.going(), [1]);
+    assert!(found.lost.is_empty(), "{:?}", found.lost);
+}
+
+#[tokio::test]
 async fn nothing_goes_on_behind_a_pack_that_has_changed() {
     let folder = TempDir::new().unwrap();
     let archive = archive(&folder).await;

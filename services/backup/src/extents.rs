@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_sdk::v1;
 use meridian_types::{Cursor, Lane, Offset};
 
-use crate::manifest::StreamEntry;
+use crate::manifest::{LaneEntry, StreamEntry};
 use crate::pack::{Lack, LaneName, Reached};
 
 /// The first offset of each lane, and the one behind its last.
@@ -21,11 +21,10 @@ impl FromIterator<(LaneName, (Offset, Offset))> for Extents {
 impl Extents {
     /// What a backup has.
     pub fn of(entry: &StreamEntry) -> Self {
-        let lanes = entry.lanes.iter();
-        lanes.map(|of| (of.lane, (first(of.lane, of.reached, &entry.lacking), of.reached.next))).collect()
+        entry.lanes.iter().map(|of| (of.lane, (first_of(of, &entry.lacking), of.reached.next))).collect()
     }
 
-    /// How many events these have that others have not.
+    /// How many offsets these have that others have not: so many events at most.
     pub fn beyond(&self, others: &Self) -> u64 {
         let beyond = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
@@ -56,7 +55,34 @@ impl Extents {
     }
 }
 
-/// Where a lane begins that has come so far, with so many events and nothing where it lacks some.
+/// From where on each lane of a stream was read, while it is copied.
+#[derive(Debug, Default)]
+pub(crate) struct Beginnings(BTreeMap<LaneName, Offset>);
+
+impl Beginnings {
+    /// Those of a backup that is built on.
+    pub fn of(entry: &StreamEntry) -> Self {
+        Self(entry.lanes.iter().map(|of| (of.lane, first_of(of, &entry.lacking))).collect())
+    }
+
+    /// A lane is read from here on, or was from earlier.
+    pub fn note(&mut self, lane: LaneName, from: Offset) {
+        let first = self.0.entry(lane).or_insert(from);
+        *first = from.min(*first);
+    }
+
+    /// Where a lane begins in the backup: behind what nobody had of its beginning.
+    pub fn first(&self, lane: LaneName, lacking: &[Lack]) -> Option<Offset> {
+        let behind = |at: Offset, lack: &Lack| if lack.first <= at { at.max(lack.next) } else { at };
+        Some(lacking.iter().filter(|lack| lack.lane == lane).fold(*self.0.get(&lane)?, behind))
+    }
+}
+
+fn first_of(entry: &LaneEntry, lacking: &[Lack]) -> Offset {
+    entry.first.unwrap_or_else(|| first(entry.lane, entry.reached, lacking))
+}
+
+/// Where a lane without transactions begins that has come so far, with so many events and nothing where it lacks some.
 fn first(lane: LaneName, reached: Reached, lacking: &[Lack]) -> Offset {
     let (mut at, mut left) = (reached.next.0, reached.events);
     for lack in lacking.iter().rev().filter(|lack| lack.lane == lane) {
@@ -100,6 +126,26 @@ mod tests {
         assert_eq!(first(100, 0, &[lack(0, 100)]), 100);
         let other = Lack { lane: lane(1), ..lack(50, 60) };
         assert_eq!(first(100, 90, &[other]), 10);
+    }
+
+    #[test]
+    fn a_lane_begins_where_it_was_first_read_or_behind_what_was_gone_there() {
+        let lack = |of, first, next| Lack {
+            lane: lane(of),
+            first: Offset(first),
+            next: Offset(next),
+            reason: "gone".into(),
+        };
+        let mut beginnings = Beginnings::default();
+        for from in [7, 5, 60] {
+            beginnings.note(lane(0), Offset(from));
+        }
+        assert_eq!(beginnings.first(lane(0), &[lack(1, 0, 9), lack(0, 50, 60)]), Some(Offset(5)));
+        assert_eq!(
+            beginnings.first(lane(0), &[lack(0, 5, 9), lack(0, 9, 20), lack(0, 50, 60)]),
+            Some(Offset(20))
+        );
+        assert_eq!(beginnings.first(lane(1), &[]), None);
     }
 
     #[test]

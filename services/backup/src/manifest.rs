@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use meridian_sdk::v1;
-use meridian_types::{RegionId, StreamId};
+use meridian_types::{Offset, RegionId, StreamId};
 use meridian_wire::Message as _;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -111,6 +111,9 @@ pub(crate) struct LaneEntry {
     pub lane: LaneName,
     #[serde(flatten)]
     pub reached: Reached,
+    /// Where it begins. Its events do not tell: markers and aborted events of transactions take offsets too. None: an earlier release wrote it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first: Option<Offset>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -232,7 +235,7 @@ pub(crate) fn newer(format: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Incarnation, Offset, Partition};
+    use meridian_types::{Incarnation, Partition};
 
     use super::*;
 
@@ -246,7 +249,11 @@ mod tests {
             name: "orders".into(),
             partitions: 4,
             settings: kept(&settings),
-            lanes: vec![LaneEntry { lane, reached: Reached { next: Offset(120), events: 110 } }],
+            lanes: vec![LaneEntry {
+                lane,
+                reached: Reached { next: Offset(120), events: 110 },
+                first: Some(Offset::ZERO),
+            }],
             packs: vec![PackEntry { backup: 1, blake3: "00".into(), bytes: 9 }],
             lacking: vec![Lack { lane, first: Offset(4), next: Offset(14), reason: "gone".into() }],
             as_of: None,

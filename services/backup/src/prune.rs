@@ -88,7 +88,7 @@ impl Losses {
         let kept = self.kept.get(&entry.id).into_iter().flatten();
         let events = match kept.map(|kept| extents.beyond(kept)).min() {
             Some(0) => return,
-            Some(events) => events,
+            Some(offsets) => offsets.min(entry.events()),
             // Without events, too: its settings go.
             None => entry.events(),
         };

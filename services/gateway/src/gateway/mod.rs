@@ -6,6 +6,7 @@ pub(crate) mod audience;
 pub(crate) mod budgets;
 pub(crate) mod busiest_streams;
 pub(crate) mod caller;
+mod delivery_turns;
 pub(crate) mod gap_holders;
 pub(crate) mod grown_streams;
 pub(crate) mod incoming;
@@ -39,6 +40,7 @@ use tonic::{Response, Status};
 use self::audience::Audiences;
 use self::budgets::Budgets;
 use self::caller::Caller;
+use self::delivery_turns::DeliveryTurns;
 use self::gap_holders::GapHolders;
 use self::grown_streams::GrownStreams;
 use self::incoming::Incoming;
@@ -134,6 +136,7 @@ struct Inner {
     producers: ProducerIds,
     subscribers: SubscriberPlaces,
     audiences: Audiences,
+    delivery_turns: DeliveryTurns,
     grown_streams: GrownStreams,
     shard_ages: ShardAges,
     stream_counts: StreamCounts,
@@ -167,6 +170,7 @@ impl Gateway {
             producers: ProducerIds::new(parts.me.node, parts.me.boot),
             subscribers: SubscriberPlaces::new(config.subscribers, metrics.clone()),
             audiences: Audiences::default(),
+            delivery_turns: DeliveryTurns::default(),
             parts,
             config,
             ready: AtomicBool::new(false),
@@ -297,6 +301,11 @@ impl Gateway {
     /// What the readers of each stream share.
     pub(crate) fn audiences(&self) -> &Audiences {
         &self.0.audiences
+    }
+
+    /// The turns of readers that are many.
+    pub(crate) fn delivery_turns(&self) -> &DeliveryTurns {
+        &self.0.delivery_turns
     }
 
     pub(crate) fn check_ready(&self) -> Result<(), ApiError> {

@@ -510,13 +510,19 @@ impl Subscription {
                 }
                 // Before new events, which never end while others publish.
                 () = std::future::ready(()), if can_read => {
-                    if let Err(end) = self.send_due(out).await {
+                    let rest = rest(self.audience.readers());
+                    let sending = self.send_due(out);
+                    let sent = match rest {
+                        Some(_) => Box::pin(gateway.delivery_turns().take(sending)).await,
+                        None => sending.await,
+                    };
+                    if let Err(end) = sent {
                         return end;
                     }
                     // A mark goes before a rest: while others publish there is always more after it.
                     let is_marked_now = self.has_caught_up() && self.mark_at() <= Instant::now();
                     if !is_marked_now && !self.plan.has_due() {
-                        rests_until = rest(self.audience.readers()).map(|rest| Instant::now() + rest);
+                        rests_until = rest.map(|rest| Instant::now() + rest);
                     }
                     if let Credits::AsTaken(bytes) = credits {
                         if let Err(end) = self.until_taken(out).await {

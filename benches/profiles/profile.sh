@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # A flame graph of all servers of a case while its load runs: profile.sh ROW CASE SVG
-# Needs perf, and inferno-collapse-perf and inferno-flamegraph (cargo install inferno) on the PATH; MERIDIAN_BIN and BENCHES name the
-# release builds of `meridian` and `meridian-benches`.
+# Needs what flame.sh does; MERIDIAN_BIN and BENCHES name the release builds of `meridian` and `meridian-benches`.
 set -euo pipefail
 if [ $# -ne 3 ]; then
     echo "usage: profile.sh ROW CASE SVG, for example: profile.sh mirror-single meridian mirror-single.svg" >&2
@@ -31,10 +30,5 @@ else
     sleep 1
     span=1.2
 fi
-pids=$(servers | paste -sd,)
-perf record -q -e cpu-clock --call-graph dwarf,16384 -F 299 -p "$pids" -o "$dir/perf" sleep $span || true # it ends with the servers
+"$(dirname "$0")/flame.sh" "$(servers | paste -sd,)" $span "$row, $case: all servers" "$svg"
 wait $bench || { cat "$dir/log" >&2; exit 1; }
-commit=$(git -C "$(dirname "$0")" rev-parse --short HEAD)
-perf script -i "$dir/perf" 2>/dev/null | inferno-collapse-perf 2>/dev/null >"$dir/folded"
-inferno-flamegraph --minwidth 1 <"$dir/folded" --title "$row, $case: all servers ($commit)" >"$svg"
-echo "$svg: $(awk '{ ns += $NF } END { print int(ns / 1e6) }' "$dir/folded") ms of CPU"

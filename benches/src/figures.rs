@@ -106,7 +106,7 @@ impl Figures {
         let part = Part(part);
         let spans = Spans { warm: part.time(3.0), counted: part.time(30.0), limit: part.time(2.0), turns: 1 };
         let (world, table) =
-            (dir.join("world"), Table::new(&["figure", "measured", "beside", "ratio", "to be"]));
+            (dir.join("world"), Table::new(&["figure", "measured", "beside", "compared", "to be"]));
         Ok(Self { names, part, tools, spans, dir, world, table })
     }
 

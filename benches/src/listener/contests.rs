@@ -21,10 +21,10 @@ const PACES: [(u64, Mode, &str); 2] =
 /// Of each turn of Kafka's tools.
 const TOOL_EVENTS: u64 = 400_000;
 
-// For all turns of a figure. With the starts and the warm-up they come to less than five minutes.
+// For all turns of a figure. With the starts and the warm-up they come to some six minutes.
 const LIBRDKAFKA_WITHIN: Duration = Duration::from_secs(45);
 const PACE_WITHIN: Duration = Duration::from_secs(30);
-const TOOLS_WITHIN: Duration = Duration::from_secs(80);
+const TOOLS_WITHIN: Duration = Duration::from_secs(150);
 
 /// Both servers, warm.
 pub struct Contests<'a> {

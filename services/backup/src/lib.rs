@@ -21,6 +21,7 @@ mod elsewhere;
 mod error;
 mod extents;
 mod http;
+mod large;
 mod manifest;
 mod pack;
 mod place;

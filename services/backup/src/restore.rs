@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::archive::Archive;
 use crate::create::of_tenant;
 use crate::elsewhere::{OtherRegion, Shortened};
+use crate::large::Limit;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::pack::{LaneName, Pack};
 use crate::{BackupError, Finding, Place, Progress, Told};
@@ -126,6 +127,14 @@ pub struct Restored {
     pub passed_by: Vec<Finding>,
     /// Streams that did not come back whole, as the backup is damaged.
     pub damaged: Vec<Finding>,
+    /// Streams that did not come back whole, as they could not be made to take a large event.
+    pub too_large: Vec<Finding>,
+}
+
+/// Why not all of a stream came back, though others can.
+enum Stopped {
+    Damaged(String),
+    TooLarge(String),
 }
 
 /// Looks at what there is. Changes nothing.
@@ -495,7 +504,7 @@ fn events(pack: Pack) -> impl Iterator<Item = Result<(Partition, BatchEvent), St
 ///
 /// # Errors
 /// [`BackupError`]; nothing is changed if anything is in the way that is not to be passed by. A stream whose part of the backup is damaged is no
-/// error: the others come back.
+/// error, nor is one that cannot be made to take a large event: the others come back.
 pub async fn restore(
     plan: &Plan,
     client: &Client,
@@ -545,11 +554,16 @@ pub async fn restore(
                 let of_streams = plan.streams.len();
                 let mut so_far =
                     Progress { streams: restored.streams, of_streams, events: restored.events, bytes: 0 };
-                let damage =
-                    publish(&plan.archive, entry, stream, &client, patience, &mut so_far, told).await?;
+                let there =
+                    There { archive: &plan.archive, entry, client: &client, name: &stream.name, patience };
+                let mut limit = Limit::new(&client, &stream.tenant, &stream.name, patience);
+                let stopped = publish(&there, stream, &mut limit, &mut so_far, told).await;
+                // Also after a failure: the next run would take the raised limit for the stream's own.
+                Box::pin(limit.put_back()).await?;
                 restored.events = so_far.events;
-                match damage {
-                    Some(why) => restored.damaged.push(finding(&why)),
+                match stopped? {
+                    Some(Stopped::Damaged(why)) => restored.damaged.push(finding(&why)),
+                    Some(Stopped::TooLarge(why)) => restored.too_large.push(finding(&why)),
                     None => restored.streams += 1,
                 }
             }
@@ -560,18 +574,17 @@ pub async fn restore(
 
 /// Publishes what a stream lacks. Some: why not all of it.
 async fn publish(
-    archive: &Archive,
-    entry: &StreamEntry,
+    there: &There<'_>,
     stream: &StreamPlan,
-    client: &Client,
-    patience: Duration,
+    limit: &mut Limit<'_>,
     so_far: &mut Progress,
     told: Told<'_>,
-) -> Result<Option<String>, BackupError> {
+) -> Result<Option<Stopped>, BackupError> {
+    let There { archive, entry, client, patience, .. } = *there;
     let mut packs = std::pin::pin!(archive.read(entry).peekable());
     if let Some(Ok(Err(why))) = packs.as_mut().peek().await {
         // Before the stream is made: an empty one would look as if it had come back.
-        return Ok(Some(format!("{why}; nothing of it was published")));
+        return Ok(Some(Stopped::Damaged(format!("{why}; nothing of it was published"))));
     }
     if stream.state == State::New {
         // Its retention is left to whoever restores: some of what comes back would go at once.
@@ -587,6 +600,9 @@ async fn publish(
     let publisher = client.publisher(&stream.name, options).await?;
     let mut there = stream.held.events.clone();
     let mut back: u64 = there.values().sum();
+    let in_part =
+        |why: &str, back: u64| format!("{why}; it has the first {back} of {} events", stream.events);
+    let event_bytes = publisher.event_bytes();
     let mut damage = None;
     'packs: while let Some(pack) = packs.next().await {
         let pack = match pack? {
@@ -608,10 +624,19 @@ async fn publish(
                 *left -= 1;
                 continue;
             }
-            so_far.bytes += event.bytes() as u64;
+            let bytes = event.bytes();
+            so_far.bytes += bytes as u64;
             let BatchEvent { key, value, headers, timestamp } = event;
             let (timestamp, partition) = (Some(timestamp), Some(partition));
-            publisher.send(Event { key, value, headers, timestamp, partition }).await?;
+            let event = Event { key, value, headers, timestamp, partition };
+            if bytes <= event_bytes {
+                publisher.send(event).await?;
+            } else {
+                publisher.flush().await?;
+                if let Some(why) = Box::pin(limit.publish(&event)).await? {
+                    return Ok(Some(Stopped::TooLarge(in_part(&why, back))));
+                }
+            }
             so_far.events += 1;
             back += 1;
             if so_far.events.is_multiple_of(1000) {
@@ -621,7 +646,7 @@ async fn publish(
     }
     publisher.flush().await?;
     if let Some(why) = damage {
-        return Ok(Some(format!("{why}; it has the first {back} of {} events", stream.events)));
+        return Ok(Some(Stopped::Damaged(in_part(&why, back))));
     }
     let ends = client.latest(&stream.name).await?.cursor;
     let held = ends.lanes().map(|(_, next)| next.0).sum::<u64>().saturating_sub(stream.held.dropped);

@@ -53,17 +53,18 @@ pub async fn run(args: Args) -> Outcome {
     }
     check_kept(&plan)?;
     let restored = meridian_backup::restore(&plan, &client, patience, &telling("restored")).await?;
+    let has_failed = !restored.damaged.is_empty() || !restored.too_large.is_empty();
     if args.from.json {
         let (accounts, grants) = (plan.service_accounts, plan.grants);
         output::json(&json!({
             "backup": plan.backup, "streams": restored.streams, "published": restored.events, "service_accounts": accounts, "grants": grants,
-            "passed_by": findings(&restored.passed_by), "damaged": findings(&restored.damaged),
+            "passed_by": findings(&restored.passed_by), "damaged": findings(&restored.damaged), "too_large": findings(&restored.too_large),
         }))?;
     } else {
         output::line(format_args!(
             "backup {} is back{}: {}, {} published; {}, {}",
             plan.backup,
-            if restored.damaged.is_empty() && restored.passed_by.is_empty() { "" } else { " in part" },
+            if !has_failed && restored.passed_by.is_empty() { "" } else { " in part" },
             human::counted(restored.streams as u64, "stream"),
             human::events(restored.events),
             human::counted(plan.service_accounts as u64, "service account"),
@@ -86,7 +87,7 @@ pub async fn run(args: Args) -> Outcome {
         eprintln!("API keys are in no backup: make new ones with `meridian api-key create`");
     }
     say(&restored);
-    Ok(if restored.damaged.is_empty() { Exit::Ok } else { Exit::NotSo })
+    Ok(if has_failed { Exit::NotSo } else { Exit::Ok })
 }
 
 fn findings(all: &[Finding]) -> Vec<Value> {
@@ -94,11 +95,11 @@ fn findings(all: &[Finding]) -> Vec<Value> {
 }
 
 /// Says what did not come back, and how to go on.
-fn say(Restored { passed_by, damaged, .. }: &Restored) {
+fn say(Restored { passed_by, damaged, too_large, .. }: &Restored) {
     for Finding { stream, what } in passed_by {
         eprintln!("{stream} stays as it is: {what}");
     }
-    for Finding { stream, what } in damaged {
+    for Finding { stream, what } in too_large.iter().chain(damaged) {
         eprintln!("meridian: {stream} is not back: {what}");
     }
     if !damaged.is_empty() {

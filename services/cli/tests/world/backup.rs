@@ -224,3 +224,30 @@ fn a_backup_grows_is_proven_and_comes_back() {
     std::fs::write(backups.join("meridian-backup.json"), r#"{"format":9,"cluster":"x"}"#).unwrap();
     assert!(user.is_refused("backup verify backups").contains("format 9"));
 }
+
+#[test]
+fn a_large_event_comes_back_though_its_stream_takes_none_any_more() {
+    const LABEL: &str = "kafka.max.message.bytes";
+    let user = User(TempDir::new().unwrap());
+    let folder = user.0.path().join("data");
+    let world = World::start(&user, &folder, " --secure");
+    let us = format!("--cluster {} --region us", folder.join("cluster.json").display());
+    user.does(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us}"));
+    let large = "x".repeat(3_000_000);
+    std::fs::write(user.0.path().join("big.txt"), format!("a\n{large}\nb\n{large}\nc\n")).unwrap();
+    user.does(&format!("publish big --text --file big.txt {us}"));
+    let before = events(&user, "big", &us);
+
+    let lowered = format!("--label {LABEL}=2000000");
+    for (name, change) in [("lowered", lowered), ("removed", format!("--remove-label {LABEL}"))] {
+        user.does(&format!("stream update big {change} {us}"));
+        user.does(&format!("backup create backups {us}"));
+        let restored =
+            json(&user.does(&format!("backup restore backups --stream big --as {name} --json {us}")));
+        assert_eq!(restored["published"], 5, "{restored}");
+        assert!(events(&user, name, &us).values().eq(before.values()), "{name} has other events");
+        let labels = |of: &str| json(&user.does(&format!("stream get {of} --json {us}")))["labels"].clone();
+        assert_eq!(labels(name), labels("big"));
+    }
+    world.end();
+}

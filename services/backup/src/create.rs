@@ -125,7 +125,7 @@ pub async fn create(
                 return Ok(None);
             }
             copying
-                .read(&client, &name, &end, patience, &mut |copying| {
+                .read(&client, &name, &end, &regions, patience, &mut |copying| {
                     let (events, bytes) = (made.new_events + copying.events, made.new_bytes + copying.bytes);
                     told(Progress { streams: streams.len(), of_streams, events, bytes });
                 })
@@ -321,6 +321,7 @@ impl<'a> Copying<'a> {
         client: &Client,
         name: &str,
         end: &Cursor,
+        regions: &BTreeMap<RegionId, String>,
         patience: Duration,
         told: &mut (dyn FnMut(&Self) + Send),
     ) -> Result<(), BackupError> {
@@ -353,7 +354,7 @@ impl<'a> Copying<'a> {
             let Ok(item) = timeout_at(came + patience, consumer.next_batch()).await else {
                 let open = Box::pin(timeout(patience, client.open_transactions(name))).await;
                 let open = open.ok().and_then(Result::ok).unwrap_or_default();
-                return Err(stalled(name, &left, &open, patience));
+                return Err(stalled(name, &left, &open, regions, patience));
             };
             match item? {
                 StoredItem::Batch(batch) => {
@@ -457,6 +458,7 @@ fn stalled(
     name: &str,
     left: &HashMap<Lane, Offset>,
     open: &[(Lane, Offset)],
+    regions: &BTreeMap<RegionId, String>,
     patience: Duration,
 ) -> BackupError {
     let held_up = open.iter().find(|(lane, first)| left.get(lane).is_some_and(|end| first < end));
@@ -464,7 +466,10 @@ fn stalled(
         Some((lane, _)) => (Some(lane), "a transaction is open there. Wait until it has ended"),
         None => (left.keys().min(), "see `meridian shard list`"),
     };
-    let lane = lane.map(|lane| format!("partition {} from {}", lane.partition, lane.origin));
+    let lane = lane.map(|lane| {
+        let region = regions.get(&lane.origin.region).cloned().unwrap_or_else(|| lane.origin.to_string());
+        format!("partition {} from {region}", lane.partition)
+    });
     BackupError::Stalled(format!(
         "no event of stream {name} came for {} s, though there are more in {}: {advice}, and run this again: it goes on",
         patience.as_secs(),

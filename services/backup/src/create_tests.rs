@@ -335,8 +335,10 @@ async fn a_backup_of_a_newer_version_is_left_where_it_is() {
 fn nodes_are_not_blamed_for_an_open_transaction() {
     let lane = batch(3, 0, 1).lane;
     let left = HashMap::from([(lane, Offset(10))]);
-    let said = |first| stalled("s", &left, &[(lane, Offset(first))], Duration::from_secs(9)).to_string();
-    assert!(said(9).contains("a transaction is open there"), "{}", said(9));
+    let regions = BTreeMap::from([(lane.origin.region, "eu".to_owned())]);
+    let said =
+        |first| stalled("s", &left, &[(lane, Offset(first))], &regions, Duration::from_secs(9)).to_string();
+    assert!(said(9).contains("from eu: a transaction is open there"), "{}", said(9));
     assert!(said(10).contains("shard list"), "it began behind what is waited for");
 }
 

@@ -108,7 +108,8 @@ impl Wanted {
             RESET => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
-                    "a new share group begins at the {EARLIEST} event; choose another place by {advice}"
+                    "a new share group begins at the {EARLIEST} event; choose another place by {advice}. A queue that is made by that \
+                     command does not get what was set for the group before: give it --max-tries for {TRIES} and --lease for {LOCK}"
                 ));
             }
             _ => return Err(format!("of a group {LOCK} and {TRIES} can be set, and not {key}")),
@@ -139,5 +140,13 @@ mod tests {
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
         wanted.write(&mut settings);
         assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
+    }
+
+    #[test]
+    fn who_is_sent_to_make_a_queue_is_told_what_to_give_it() {
+        let said = Wanted::default().take(RESET, SET, Some("latest")).unwrap_err();
+        for part in ["queue create --from", "--max-tries for share.delivery", "--lease for share.record"] {
+            assert!(said.contains(part), "{said}");
+        }
     }
 }

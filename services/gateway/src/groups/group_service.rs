@@ -19,7 +19,7 @@ use v1::group_start::From;
 
 use super::find::Found;
 use super::lag::moved;
-use super::refusals::invalid;
+use super::refusals::{group_name, invalid};
 use crate::gateway::Gateway;
 use crate::region::kept_rows::Wanted;
 
@@ -43,12 +43,6 @@ pub(crate) struct Groups(pub Gateway);
 pub(super) struct Named {
     pub id: GroupId,
     pub row: Arc<StreamRow>,
-}
-
-fn group_name(name: &str) -> Result<StreamName, ApiError> {
-    // The same rules for all that has a name.
-    StreamName::new(name)
-        .map_err(|error| ApiError::new(Reason::BadName, format!("the group's name: {error}")))
 }
 
 pub(super) fn unexpected(answer: &Answer) -> ApiError {

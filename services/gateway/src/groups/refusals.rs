@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use meridian_batch::group_ids;
 use meridian_coordination::stored::GroupId;
+use meridian_types::{NameError, StreamName};
 use meridian_wire::{ApiError, Reason};
 
 use crate::coordination::keeper::NotKept;
@@ -51,4 +53,42 @@ pub(crate) fn is_no_queue(id: &GroupId) -> ApiError {
         id.name
     );
     invalid(message)
+}
+
+/// A group's or a queue's name, by the same rules as all that has one.
+///
+/// # Errors
+/// BAD_NAME, with the name that a group of Kafka's clients with this id has.
+pub(crate) fn group_name(name: &str) -> Result<StreamName, ApiError> {
+    StreamName::new(name).map_err(|mut error| {
+        let (NameError::Empty { kind }
+        | NameError::TooLong { kind, .. }
+        | NameError::Character { kind, .. }
+        | NameError::Start { kind, .. }) = &mut error;
+        // Else it speaks of a stream, and takes what is before a slash for a tenant.
+        *kind = "group";
+        let message = match group_ids::name_of(name) {
+            Ok(escaped) => format!("{error}; the group that Kafka's clients call so has the name {escaped}"),
+            Err(_) => error.to_string(),
+        };
+        ApiError::new(Reason::BadName, message)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_of_kafka_is_refused_with_the_name_that_it_has_here() {
+        for (id, name) in
+            [("my group", "_kafka.my_20group"), ("a:b/c", "_kafka.a_3ab_2fc"), ("-x", "_kafka.-x")]
+        {
+            let error = group_name(id).unwrap_err();
+            assert_eq!(error.reason, Reason::BadName);
+            assert!(error.message.ends_with(name) && !error.message.contains("tenant"), "{error}");
+            assert_eq!(group_name(name).unwrap().as_str(), name);
+        }
+        assert!(!group_name("").unwrap_err().message.contains("Kafka"));
+    }
 }

@@ -36,9 +36,9 @@ pub(crate) enum CallerRefused {
     NoAccount(PrincipalName),
     /// The same whether there is such a principal or not, and whatever keys it has.
     #[error(
-        "the password is no API key of {0} that is for SCRAM. The user is to be whose the key is, as billing or user:ada@example.com. A key \
-         that was made before the cluster took clients of Kafka, or before all its nodes knew SCRAM, is not for it: make a new one with \
-         `meridian api-key create {0}`, or set sasl.mechanism to PLAIN"
+        "the password is mistyped, revoked or expired, or else no API key of {0} that is for SCRAM. The user is to be whose the key is, as \
+         billing or user:ada@example.com. A key that was made before the cluster took clients of Kafka, or before all its nodes knew SCRAM, \
+         is not for it: make a new one with `meridian api-key create {0}`, or set sasl.mechanism to PLAIN"
     )]
     NotProven(String),
     #[error(
@@ -190,5 +190,11 @@ mod tests {
             assert_eq!(error.reason, Reason::Unauthenticated);
             assert!(error.message.contains(says) && !error.message.contains(&key), "{error}");
         }
+    }
+
+    #[test]
+    fn a_password_that_is_not_proven_is_first_told_what_is_likely() {
+        let said = CallerRefused::NotProven("service:billing".to_owned()).to_string();
+        assert!(said.starts_with("the password is mistyped, revoked or expired"), "{said}");
     }
 }

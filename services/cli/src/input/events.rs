@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use meridian_sdk::Event;
-use meridian_types::limits::EVENT_BYTES;
+use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::there_are;
 
 use super::values::{Fault, Next, Value, Values};
@@ -244,7 +244,15 @@ fn on_one_line(text: Bytes) -> Bytes {
 }
 
 fn too_large(limit: usize) -> String {
-    format!("an event of more than {limit} bytes (key, value and headers together), which is the limit")
+    let said =
+        format!("an event of more than {limit} bytes (key, value and headers together), which is the limit");
+    if limit >= LARGE_EVENT_BYTES {
+        return said;
+    }
+    format!(
+        "{said}; `meridian stream update STREAM --label {MESSAGE_BYTES_LABEL}=BYTES` raises it, to {LARGE_EVENT_BYTES} at most (read \
+         docs/guarantees.md#large-events first)"
+    )
 }
 
 #[cfg(test)]
@@ -383,6 +391,12 @@ mod tests {
         assert!(
             matches!(endless.chunk(), (lines, Some(End::Broken(Broken { number: 1, .. }))) if lines.is_empty())
         );
+    }
+
+    #[test]
+    fn the_label_is_named_where_it_can_raise_the_limit() {
+        assert!(too_large(EVENT_BYTES).contains("--label kafka.max.message.bytes="));
+        assert!(!too_large(LARGE_EVENT_BYTES).contains("--label"));
     }
 
     #[test]

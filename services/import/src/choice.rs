@@ -8,14 +8,16 @@ use regex_lite::Regex;
 
 /// A regular expression for whole names, as Kafka's tools take it.
 #[derive(Clone, Debug)]
-pub struct Pattern(Regex);
+pub struct Pattern(Regex, String);
 
 impl FromStr for Pattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let whole = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
-        whole.map(Self).map_err(|error| format!("no regular expression ({error}); any characters are .*"))
+        whole
+            .map(|whole| Self(whole, text.to_owned()))
+            .map_err(|error| format!("no regular expression ({error}); any characters are .*"))
     }
 }
 
@@ -45,6 +47,20 @@ impl Choice {
 
     pub(crate) fn has_group(&self, name: &str) -> bool {
         self.groups.is_empty() || matches(&self.groups, name)
+    }
+
+    /// A remark for each pattern that does nothing, as a mistyped one. `groups`: those that have read the `chosen` topics.
+    pub(crate) fn idle(&self, all: &[&str], chosen: &[&str], groups: &[&str]) -> Vec<String> {
+        let mut remarks = Vec::new();
+        for (option, patterns, names, what) in [
+            ("--include", &self.include, chosen, "topic that is copied"),
+            ("--exclude", &self.exclude, all, "topic"),
+            ("--groups", &self.groups, groups, "group that has a position in these topics"),
+        ] {
+            let idle = patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
+            remarks.extend(idle.map(|pattern| format!("{option} '{}' matches no {what}", pattern.1)));
+        }
+        remarks
     }
 
     /// What a topic's stream is called, or why it can have none.
@@ -100,5 +116,17 @@ mod tests {
         assert!(choice.stream(".hidden").unwrap_err().contains("--rename=.hidden=NAME"));
         choice.renames.insert(".hidden".to_owned(), "shown".parse().unwrap());
         assert_eq!(choice.stream(".hidden").unwrap().as_str(), "shown");
+    }
+
+    #[test]
+    fn a_pattern_that_matches_nothing_is_named() {
+        let choice = Choice {
+            include: vec!["orders".parse().unwrap(), "ordres.*".parse().unwrap()],
+            groups: vec!["biling".parse().unwrap()],
+            ..Choice::default()
+        };
+        let idle = choice.idle(&THERE, &chosen(&choice), &["billing"]);
+        assert_eq!(idle.len(), 2, "{idle:?}");
+        assert!(idle[0].starts_with("--include 'ordres.*'") && idle[1].starts_with("--groups 'biling'"));
     }
 }

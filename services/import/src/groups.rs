@@ -2,15 +2,20 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use meridian_batch::group_ids;
-use meridian_sdk::{Admin, Reason, StartFrom, v1};
-use meridian_types::{Cursor, Lane, Offset, StreamName};
+use meridian_sdk::{Reason, StartFrom, v1};
+use meridian_types::{Cursor, Lane, Offset, Partition, StreamName};
 
 use crate::error::{ImportError, unless};
 use crate::kafka::{Committed, Group, Place};
+use crate::notes::{NotedGroup, Says};
 use crate::offset_map::KafkaOffset;
-use crate::partition::PartitionCopy;
+use crate::partition::{PartitionCopy, Shared};
+
+/// A group with members in Kafka cannot switch yet, and each time that it is put takes two notes.
+const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 
 /// How a group stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +24,15 @@ pub struct GroupRow {
     pub group: String,
     /// Whether it can switch.
     pub state: GroupState,
+    /// In Kafka.
+    pub has_members: bool,
+}
+
+impl GroupRow {
+    /// Whether it is known to need the topics in Kafka still.
+    pub(crate) fn holds_publishers(&self) -> bool {
+        self.state == GroupState::Waits || (self.has_members && self.state != GroupState::Unknown)
+    }
 }
 
 /// Whether a group can switch.
@@ -36,6 +50,10 @@ pub enum GroupState {
     InBoth,
     /// Its id is too long for a name of the bus, or that name is the id of another group.
     BadName,
+    /// A work queue has its name here.
+    Queue,
+    /// It has members in Kafka and no position, so that it is not known what it reads.
+    Unknown,
 }
 
 /// A group's positions in a stream, each with its note.
@@ -46,9 +64,11 @@ type Key = (String, String);
 /// What this run knows of the bus's groups.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// What it has set last.
-    set: HashMap<Key, Positions>,
+    /// What it has set last, and when.
+    set: HashMap<Key, (Instant, Positions)>,
     /// Those that were seen with members. They stay as they are also while these restart.
+    used: HashSet<Key>,
+    /// Those of which the notes say that they have moved.
     moved: HashSet<Key>,
 }
 
@@ -56,22 +76,27 @@ impl Groups {
     /// Brings the positions up to date, in the partitions that are copied: each with its end in Kafka.
     pub async fn copy(
         &mut self,
-        admin: &Admin,
+        shared: &Shared,
         groups: Vec<Group>,
         copies: &HashMap<&Place, (&Arc<PartitionCopy>, KafkaOffset)>,
     ) -> Result<Vec<GroupRow>, ImportError> {
-        let here = admin.list_groups(None).await?.into_iter();
-        let here =
-            here.map(|of| ((of.stream.unwrap_or_default().stream, of.group), of.members > 0 || of.is_queue));
-        let here: HashMap<Key, bool> = here.collect();
+        let listed = shared.client.admin().list_groups(None).await?.into_iter();
+        let listed =
+            listed.map(|of| ((of.stream.unwrap_or_default().stream, of.group), (of.members, of.is_queue)));
+        let here: HashMap<Key, (u32, bool)> = listed.collect();
         // One that was deleted here is copied again.
         self.set.retain(|key, _| here.contains_key(key));
+        self.used.retain(|key| here.contains_key(key));
         self.moved.retain(|key| here.contains_key(key));
-        self.moved.extend(here.into_iter().filter(|(_, is_in_use)| *is_in_use).map(|(key, _)| key));
+        self.used.extend(here.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
 
         let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut rows = Vec::new();
         for Group { name, has_members, positions } in groups {
+            if has_members && positions.is_empty() {
+                rows.push(GroupRow { group: name, state: GroupState::Unknown, has_members });
+                continue;
+            }
             let (mut by_stream, mut waits) = (BTreeMap::<&str, Positions>::new(), false);
             for (place, Committed { next, note }) in positions {
                 let Some((copy, end)) = copies.get(&place) else { continue };
@@ -82,40 +107,83 @@ impl Groups {
                 continue;
             }
             let Some(own) = name_here(&name, &ids) else {
-                rows.push(GroupRow { group: name, state: GroupState::BadName });
+                rows.push(GroupRow { group: name, state: GroupState::BadName, has_members });
                 continue;
             };
-            let mut has_moved = false;
+            let (mut has_moved, mut is_queue) = (false, false);
             for (stream, wanted) in by_stream {
-                has_moved |= !self.set(admin, (stream.to_owned(), own.to_string()), wanted).await?;
+                let key = (stream.to_owned(), own.to_string());
+                if here.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
+                    is_queue = true;
+                } else {
+                    has_moved |= !self.set(shared, key, wanted, has_members).await?;
+                }
             }
             let state = match (has_moved, has_members) {
+                _ if is_queue => GroupState::Queue,
                 (true, true) => GroupState::InBoth,
                 (true, false) => GroupState::Moved,
                 (false, true) => GroupState::InKafka,
                 (false, false) if waits => GroupState::Waits,
                 (false, false) => GroupState::Ready,
             };
-            rows.push(GroupRow { group: name, state });
+            rows.push(GroupRow { group: name, state, has_members });
         }
         Ok(rows)
     }
 
     /// False: it reads here.
-    async fn set(&mut self, admin: &Admin, key: Key, wanted: Positions) -> Result<bool, ImportError> {
-        let (stream, group) = (&key.0, &key.1);
+    async fn set(
+        &mut self,
+        shared: &Shared,
+        key: Key,
+        wanted: Positions,
+        can_wait: bool,
+    ) -> Result<bool, ImportError> {
+        let (admin, journal) = (shared.client.admin(), &shared.journal);
+        let (stream, group) = (key.0.as_str(), key.1.as_str());
         if self.moved.contains(&key) {
             return Ok(false);
         }
-        let before = self.set.get(&key);
-        let Some(first) = wanted.keys().next().filter(|_| before != Some(&wanted)) else { return Ok(true) };
-        let here = match unless(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
-            Some(here) => here,
-            None => admin.create_group(stream, group, StartFrom::Start, None).await?.0,
+        let is_used = self.used.contains(&key);
+        let is_fresh = self
+            .set
+            .get(&key)
+            .is_some_and(|(at, set)| *set == wanted || (can_wait && at.elapsed() < FOLLOW_EVERY));
+        let Some(first) = wanted.keys().next().copied().filter(|_| is_used || !is_fresh) else {
+            return Ok(true);
         };
-        if has_gone_on(&here.committed, before, &wanted) {
+        let (here, is_new) = match unless(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
+            Some(here) => (here, false),
+            None => admin.create_group(stream, group, StartFrom::Start, None).await?,
+        };
+        let (target, created_ms) = ((stream, first.stream), here.created_ms);
+        let says = |at, has_moved| Says::Group {
+            name: group.to_owned(),
+            is: NotedGroup { created_ms, at, has_moved },
+        };
+        let noted = journal.book().of(first.stream).and_then(|noted| noted.groups.get(group).cloned());
+        let noted = noted.filter(|noted| !is_new && noted.created_ms == created_ms);
+        let (had_moved, put) = noted.map(|noted| (noted.has_moved, noted.at)).unwrap_or_default();
+        let committed = here
+            .committed
+            .iter()
+            .filter_map(|of| Some((Lane::try_from(of.lane.as_ref()?).ok()?, Offset(of.next))));
+        let committed: Vec<(Lane, Offset)> =
+            committed.filter(|(lane, _)| wanted.contains_key(lane)).collect();
+        if had_moved || (!is_new && (is_used || has_gone_on(&committed, &put, &wanted))) {
+            if !had_moved {
+                journal.note(target, says(Vec::new(), true)).await?;
+            }
+            self.moved.insert(key);
             return Ok(false);
         }
+        // Whenever this run ends, the group is at a place that the notes have.
+        let at: Vec<(Partition, Offset)> =
+            wanted.iter().map(|(lane, (next, _))| (lane.partition, *next)).collect();
+        let mut both = at.clone();
+        both.extend(committed.iter().map(|(lane, next)| (lane.partition, *next)));
+        journal.note(target, says(both, false)).await?;
         let mut cursor = Cursor::start(first.stream);
         wanted.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
         let notes = wanted.iter().filter(|(_, (_, note))| !note.is_empty());
@@ -123,7 +191,8 @@ impl Groups {
             notes.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         let is_set = admin.set_positions(stream, group, &cursor, notes.collect()).await?;
         if is_set {
-            self.set.insert(key, wanted);
+            journal.note(target, says(at, false)).await?;
+            self.set.insert(key, (Instant::now(), wanted));
         }
         Ok(is_set)
     }
@@ -134,14 +203,15 @@ fn name_here(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
 }
 
-/// Whether somebody else has brought a group further here than it is in Kafka: members that came and went unseen, or readers that are none.
-fn has_gone_on(here: &[v1::CommittedLane], set: Option<&Positions>, wanted: &Positions) -> bool {
-    here.iter().any(|committed| {
-        let Some(lane) = committed.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok()) else {
-            return false;
-        };
-        let of = |positions: &Positions| positions.get(&lane).map(|(next, _)| next.0);
-        of(wanted).is_some_and(|wanted| wanted < committed.next) && set.and_then(of) != Some(committed.next)
+/// Whether somebody else has moved a group here: members that came and went unseen, readers that are none, or a reset. Of a partition in
+/// which no import has `put` it, that shows only if it is further here than in Kafka.
+fn has_gone_on(here: &[(Lane, Offset)], put: &[(Partition, Offset)], wanted: &Positions) -> bool {
+    here.iter().any(|(lane, next)| {
+        if put.iter().any(|(partition, _)| *partition == lane.partition) {
+            !put.contains(&(lane.partition, *next))
+        } else {
+            wanted.get(lane).is_some_and(|(wanted, _)| wanted < next)
+        }
     })
 }
 
@@ -161,10 +231,31 @@ mod tests {
 
     #[test]
     fn a_group_goes_back_only_from_where_the_import_has_put_it() {
-        let at = |next| Positions::from([(Lane::default(), (Offset(next), String::new()))]);
-        let here = [v1::CommittedLane { lane: Some(Lane::default().into()), next: 10, ..Default::default() }];
-        assert!(!has_gone_on(&here, None, &at(10)) && !has_gone_on(&here, None, &at(12)));
-        assert!(!has_gone_on(&here, Some(&at(10)), &at(3)), "it was reset in Kafka");
-        assert!(has_gone_on(&here, Some(&at(7)), &at(8)) && has_gone_on(&here, None, &at(8)));
+        let lane = Lane::default();
+        let has_moved = |put: &[u64], in_kafka| {
+            let put: Vec<_> = put.iter().map(|next| (lane.partition, Offset(*next))).collect();
+            has_gone_on(
+                &[(lane, Offset(10))],
+                &put,
+                &Positions::from([(lane, (Offset(in_kafka), String::new()))]),
+            )
+        };
+        assert!(!has_moved(&[], 10) && !has_moved(&[], 12));
+        assert!(!has_moved(&[10], 3), "it was reset in Kafka");
+        assert!(!has_moved(&[20, 10], 3), "a run was killed while it put it");
+        assert!(has_moved(&[7], 8) && has_moved(&[], 8));
+        assert!(has_moved(&[20], 20), "it was reset here");
+    }
+
+    #[test]
+    fn members_in_kafka_hold_publishers_back_if_they_are_known_to_read_the_topics() {
+        let holds =
+            |state, has_members| GroupRow { group: String::new(), state, has_members }.holds_publishers();
+        assert!(
+            holds(GroupState::Queue, true)
+                && holds(GroupState::BadName, true)
+                && holds(GroupState::Waits, false)
+        );
+        assert!(!holds(GroupState::Queue, false) && !holds(GroupState::Unknown, true));
     }
 }

@@ -7,21 +7,27 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kafka_protocol::messages::BrokerId;
+use meridian_sdk::Reason;
 use meridian_types::limits::event_bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::copier::{Copies, copy_from};
-use crate::groups::{GroupRow, GroupState, Groups};
+use crate::error::unless;
+use crate::groups::{GroupRow, Groups};
 use crate::kafka::{Edge, Place, Topic};
 use crate::notes::{Says, Source};
 use crate::offset_map::KafkaOffset;
-use crate::partition::PartitionCopy;
+use crate::partition::{PartitionCopy, Shared};
 use crate::plan::{Plan, Planner, State, TopicPlan, places};
 use crate::readiness::{Facts, Phase};
 use crate::{AT_ONCE, ImportError};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How much is copied is noted of a partition that is quiet for so long: sooner than retention can empty it.
+const REST_AFTER: Duration = Duration::from_secs(30);
+/// So long an import that ends tries to note that of all.
+const END_WITHIN: Duration = Duration::from_secs(5);
 
 /// How far an import is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +40,7 @@ pub struct Progress {
     pub topics: Vec<TopicRow>,
     /// By name.
     pub groups: Vec<GroupRow>,
-    /// Topics that came since, and cannot be copied.
+    /// Topics that came since and cannot be copied, and those that went before all of them was.
     pub left_out: Vec<String>,
 }
 
@@ -59,6 +65,13 @@ struct Taken {
     copies: Copies,
 }
 
+impl Taken {
+    /// How many offsets before these ends are not copied.
+    fn missing(&self, ends: &Ends) -> u64 {
+        self.copies.iter().filter_map(|copy| Some(copy.state().next.until(*ends.get(&copy.place)?))).sum()
+    }
+}
+
 /// Where partitions end.
 type Ends = HashMap<Place, KafkaOffset>;
 
@@ -79,6 +92,8 @@ pub struct Import {
     reached: Option<Instant>,
     /// Since when partitions end where they do.
     ends: (Instant, Ends),
+    /// Where they ended when they were last seen, those of topics that are gone too.
+    last_ends: Ends,
     /// When the next look is due, and when the last one worked.
     due: Instant,
     looked: Instant,
@@ -115,6 +130,7 @@ impl Import {
             goal: None,
             reached: None,
             ends: (now, Ends::new()),
+            last_ends: Ends::new(),
             due: now,
             looked: now,
         })
@@ -156,13 +172,27 @@ impl Import {
         Ok(Err(why))
     }
 
+    /// Ends it, and notes how much is copied. If that fails it is as if it was killed: a later run says so where it matters.
+    pub async fn end(self) {
+        let copies = self.all();
+        copies.iter().for_each(|copy| copy.end());
+        let rests: Vec<_> = copies.iter().map(|copy| copy.rest(Duration::ZERO)).collect();
+        let rests = stream::iter(rests).buffer_unordered(AT_ONCE).count();
+        let _ = tokio::time::timeout(END_WITHIN, rests).await;
+    }
+
+    fn all(&self) -> Copies {
+        self.taken.values().flat_map(|taken| taken.copies.iter().cloned()).collect()
+    }
+
     /// What has happened that the user is to hear of, since this was last asked.
     pub fn remarks(&self) -> Vec<String> {
-        std::mem::take(&mut self.planner.shared.remarks.lock())
+        self.planner.remarks()
     }
 
     async fn look(&mut self) -> Result<Progress, ImportError> {
         let shared = Arc::clone(&self.planner.shared);
+        check_streams(&shared, &self.taken).await?;
         let there = shared.kafka.topics().await?;
         // First, so that a new topic that is not ready holds up no other.
         self.follow(&there)?;
@@ -171,9 +201,12 @@ impl Import {
         }
         let copies = self.copies.borrow().clone();
         let led: Vec<_> = copies.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
+        note_edges(&shared, &copies).await?;
         let now = Instant::now();
-        let stable = shared.kafka.edges(&led, Edge::Stable).await?;
+        // In this order, or what comes between the two would seem to wait for a transaction.
         let ends = shared.kafka.edges(&led, Edge::End).await?;
+        let stable = shared.kafka.edges(&led, Edge::Stable).await?;
+        self.last_ends.extend(ends.clone());
         if self.ends.1 != ends {
             self.ends = (now, ends.clone());
         }
@@ -200,20 +233,18 @@ impl Import {
         shared.journal.refresh().await?;
         copies.iter().try_for_each(|copy| shared.journal.check_own((&copy.stream, copy.lane.stream)))?;
         let by_place = copies.iter().map(|copy| (&copy.place, (copy, ends[&copy.place]))).collect();
-        let groups = self.groups.copy(&shared.client.admin(), in_kafka, &by_place).await?;
+        let groups = self.groups.copy(&shared, in_kafka, &by_place).await?;
 
         let topics: Vec<TopicRow> =
             self.taken.iter().map(|(name, taken)| row(name, taken, &stable, &ends)).collect();
-        let reads = |row: &GroupRow| {
-            matches!(row.state, GroupState::InKafka | GroupState::InBoth | GroupState::Waits)
-        };
         let facts = Facts {
             behind: self.reached.map(|reached| now - reached),
             lag: topics.iter().map(|topic| topic.lag).sum(),
             quiet: now - self.ends.0,
-            has_readers: groups.iter().any(reads),
+            has_readers: groups.iter().any(GroupRow::holds_publishers),
         };
-        let left_out = self.left_out.iter().cloned().collect();
+        let cut_short = self.gone.iter().filter(|name| self.taken[*name].missing(&self.last_ends) > 0);
+        let left_out = self.left_out.iter().chain(cut_short).cloned().collect();
         Ok(Progress { phase: facts.phase(), has_caught_up: self.reached.is_some(), topics, groups, left_out })
     }
 
@@ -224,9 +255,7 @@ impl Import {
         for (name, taken) in &self.taken {
             let Some(topic) = there.get(name) else {
                 if self.gone.insert(name.clone()) {
-                    shared.remark(format!(
-                        "Kafka does not show topic {name} any more; what was copied of it stays"
-                    ));
+                    shared.remark(of_gone(name, taken.missing(&self.last_ends)));
                 }
                 continue;
             };
@@ -283,6 +312,50 @@ impl Import {
     }
 }
 
+fn of_gone(topic: &str, missing: u64) -> String {
+    let rest = match missing {
+        0 => "all that it was last seen to have is here, and stays".to_owned(),
+        _ => format!(
+            "{missing} of the offsets that it was last seen to have are not copied; what was copied stays"
+        ),
+    };
+    format!("Kafka does not show topic {topic} any more: {rest}")
+}
+
+/// Whether the streams are still those that were copied into: while nothing is stored, nothing else would tell.
+async fn check_streams(shared: &Shared, taken: &BTreeMap<String, Taken>) -> Result<(), ImportError> {
+    let admin = shared.client.admin();
+    let listed: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
+    for taken in taken.values() {
+        let Some(copy) = taken.copies.first() else { continue };
+        let id = copy.lane.stream.0;
+        if listed.contains(&id) {
+            continue;
+        }
+        if unless(Reason::StreamNotFound, admin.get_stream(&copy.stream).await)?
+            .is_none_or(|row| row.id != id)
+        {
+            return Err(ImportError::Refused(format!(
+                "stream {} was deleted, with what was copied of topic {}. Run the same again to copy it anew, or leave the topic out",
+                copy.stream, copy.place.topic
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Notes where new copies begin, and how far quiet ones are.
+async fn note_edges(shared: &Shared, copies: &Copies) -> Result<(), ImportError> {
+    let new: Vec<_> = copies.iter().filter(|copy| !copy.has_begun()).collect();
+    let led: Vec<_> = new.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
+    let starts = shared.kafka.edges(&led, Edge::Start).await?;
+    let begins: Vec<_> = new.iter().map(|copy| copy.begin(starts[&copy.place])).collect();
+    stream::iter(begins).buffer_unordered(AT_ONCE).try_collect::<Vec<()>>().await?;
+    let rests: Vec<_> = copies.iter().map(|copy| copy.rest(REST_AFTER)).collect();
+    stream::iter(rests).buffer_unordered(AT_ONCE).try_collect::<Vec<()>>().await?;
+    Ok(())
+}
+
 /// Gets a topic's stream ready, and finds out how far the partitions are that this run does not have yet.
 async fn take(planner: &Planner, plan: &TopicPlan, before: Option<&Taken>) -> Result<Taken, ImportError> {
     let (shared, source) = (&planner.shared, plan.source.clone());
@@ -313,4 +386,15 @@ fn row(topic: &str, taken: &Taken, stable: &Ends, ends: &Ends) -> TopicRow {
         }
     }
     row
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_missing_of_a_deleted_topic_is_named() {
+        assert!(of_gone("t", 7).contains("7 of the offsets") && !of_gone("t", 7).contains("is here"));
+        assert!(of_gone("t", 0).contains("is here"));
+    }
 }

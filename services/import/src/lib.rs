@@ -10,6 +10,8 @@
 //! | --- | --- | --- |
 //! | which offset each event had in Kafka | [notes](notes) in the stream [`NOTES`] | before the events, and only where offsets have holes |
 //! | how many events of a partition are copied | the [producer and sequence](tail) of its last batch | with the events |
+//! | the same, for when retention has taken that batch | the notes | when the partition is quiet, and when a run ends |
+//! | where a group was put, and that it has moved | the notes | before and after it is put |
 //! | which run copies a stream | the notes: the last to say so | first |
 //!
 //! Events are numbered in each partition as they are copied, and every run sends a number under the same producer and sequence. So the bus

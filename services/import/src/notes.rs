@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use meridian_types::{Partition, StreamId};
+use meridian_types::{Offset, Partition, StreamId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -26,6 +26,31 @@ pub(crate) enum Says {
     Offsets { partition: Partition, steps: Vec<Step> },
     /// The run before it had stored events of these numbers after all: its last offsets do not count.
     Undo { partition: Partition },
+    /// So many events are copied, and no more will be without a note. It counts once retention has taken the batches that say so.
+    Rests { partition: Partition, copied: u64 },
+    /// More are about to be.
+    Stores { partition: Partition },
+    /// How a group of the stream stands.
+    Group { name: String, is: NotedGroup },
+}
+
+/// What the notes know of how many events of a partition are copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Count {
+    /// At least so many.
+    pub copied: u64,
+    /// And no more.
+    pub is_exact: bool,
+}
+
+/// What is noted of a group here.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NotedGroup {
+    /// Tells it from one of its name that was deleted.
+    pub created_ms: u64,
+    /// Where an import has put it; while it is being put elsewhere, both.
+    pub at: Vec<(Partition, Offset)>,
+    pub has_moved: bool,
 }
 
 /// A topic, told from any other of its name.
@@ -58,6 +83,8 @@ pub(crate) struct Noted {
     pub run: Uuid,
     pub source: Source,
     pub maps: HashMap<Partition, OffsetMap>,
+    pub counts: HashMap<Partition, Count>,
+    pub groups: HashMap<String, NotedGroup>,
 }
 
 /// What is noted of all.
@@ -69,18 +96,37 @@ impl Book {
         self.0.get(&stream)
     }
 
+    /// The streams into which a topic was copied, deleted ones too.
+    pub fn copies_of(&self, source: &Source) -> Vec<StreamId> {
+        self.0.iter().filter(|(_, noted)| noted.source.differs(source).is_none()).map(|(id, _)| *id).collect()
+    }
+
+    pub fn count(&self, stream: StreamId, partition: Partition) -> Count {
+        self.of(stream).and_then(|noted| noted.counts.get(&partition)).copied().unwrap_or_default()
+    }
+
     pub fn add(&mut self, Note { run, stream, says }: Note) {
         let own = self.0.get_mut(&stream).filter(|noted| noted.run == run);
         match (says, own) {
             (Says::Takes(source), _) => {
                 let before = self.0.remove(&stream).filter(|noted| noted.source.differs(&source).is_none());
-                let maps = before.map(|noted| noted.maps).unwrap_or_default();
-                self.0.insert(stream, Noted { run, source, maps });
+                let (maps, counts, groups) =
+                    before.map(|noted| (noted.maps, noted.counts, noted.groups)).unwrap_or_default();
+                self.0.insert(stream, Noted { run, source, maps, counts, groups });
             }
             (Says::Offsets { partition, steps }, Some(own)) => {
                 own.maps.entry(partition).or_default().change(&steps);
             }
             (Says::Undo { partition }, Some(own)) => own.maps.entry(partition).or_default().undo(),
+            (Says::Rests { partition, copied }, Some(own)) => {
+                own.counts.insert(partition, Count { copied, is_exact: true });
+            }
+            (Says::Stores { partition }, Some(own)) => {
+                own.counts.entry(partition).or_default().is_exact = false
+            }
+            (Says::Group { name, is }, Some(own)) => {
+                own.groups.insert(name, is);
+            }
             (_, None) => {}
         }
     }
@@ -132,5 +178,24 @@ mod tests {
                 serde_json::from_str(&format!(r#"{{"run":"{nil}","stream":9,"says":{text}}}"#)).unwrap();
             assert_eq!(note, Note { run: nil, stream: StreamId(9), says });
         }
+    }
+
+    #[test]
+    fn counts_and_groups_outlast_their_run() {
+        let (mut book, stream, partition) = (Book::default(), StreamId(9), Partition(0));
+        let is = NotedGroup { created_ms: 1, at: vec![(partition, Offset(4))], has_moved: true };
+        let group = Says::Group { name: "g".to_owned(), is: is.clone() };
+        let takes = Says::Takes(source(1));
+        for (run, says) in
+            [(1, takes.clone()), (1, Says::Rests { partition, copied: 10 }), (1, group), (2, takes)]
+        {
+            let text = serde_json::to_string(&Note { run: Uuid::from_u128(run), stream, says }).unwrap();
+            book.add(serde_json::from_str(&text).unwrap());
+        }
+        assert_eq!(book.count(stream, partition), Count { copied: 10, is_exact: true });
+        assert_eq!(book.of(stream).unwrap().groups["g"], is);
+        assert_eq!((book.copies_of(&source(1)), book.copies_of(&source(2))), (vec![stream], vec![]));
+        book.add(Note { run: Uuid::from_u128(2), stream, says: Says::Stores { partition } });
+        assert_eq!(book.count(stream, partition), Count { copied: 10, is_exact: false });
     }
 }

@@ -16,18 +16,20 @@ use uuid::Uuid;
 use crate::ImportError;
 use crate::journal::Journal;
 use crate::kafka::{Edge, Kafka, Place, Read};
-use crate::notes::Says;
+use crate::notes::{Count, Says};
 use crate::offset_map::{KafkaOffset, Step};
 use crate::sift::{Fetched, Obstacle, Piece, sift};
 use crate::tail::{self, Session, Tail};
 
-/// What is left out, where otherwise the import would end.
+/// What is passed over, where otherwise the import would end.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Skips {
     /// Events that are larger than the bus takes.
     pub too_large: bool,
     /// What Kafka has dropped before it was copied.
     pub dropped: bool,
+    /// The doubt whether all events that are gone from a stream were copies.
+    pub only_copies: bool,
 }
 
 /// What all copies work with.
@@ -69,6 +71,11 @@ pub(crate) struct State {
     pub leader: Option<BrokerId>,
     /// Since when it cannot be read, and why.
     pub trouble: Option<(Instant, String)>,
+    /// Since when the tail is as it is; none: batches may be under way that it does not count.
+    settled: Option<Instant>,
+    /// The notes may say that no more is stored.
+    rests: bool,
+    has_ended: bool,
 }
 
 impl PartitionCopy {
@@ -92,7 +99,9 @@ impl PartitionCopy {
             state: Mutex::default(),
             turn: false.into(),
         };
-        copy.look(latest).await?;
+        let noted = copy.count();
+        copy.state.lock().rests = noted.is_exact;
+        copy.look(latest, noted).await?;
         Ok(Arc::new(copy))
     }
 
@@ -102,6 +111,49 @@ impl PartitionCopy {
 
     pub fn follow(&self, leader: Option<BrokerId>) {
         self.state.lock().leader = leader;
+    }
+
+    /// Whether the notes say where the copy begins: what Kafka drops from there on is missed.
+    pub fn has_begun(&self) -> bool {
+        let copied = self.state().tail.copied;
+        self.shared.journal.map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
+    }
+
+    /// Notes where Kafka's partition begins, also if it has no event.
+    pub async fn begin(&self, start: KafkaOffset) -> Result<(), ImportError> {
+        let _turn = self.turn.lock().await;
+        if self.has_begun() { Ok(()) } else { self.pass(start).await }
+    }
+
+    /// Has it store nothing but what is under way.
+    pub fn end(&self) {
+        self.state.lock().has_ended = true;
+    }
+
+    /// Notes how much is copied, if it has ended or nothing was stored for so long.
+    pub async fn rest(&self, after: Duration) -> Result<(), ImportError> {
+        let is_due = |state: &State| {
+            let is_noted = self.count() == Count { copied: state.tail.copied, is_exact: true };
+            !is_noted && state.settled.is_some_and(|since| since.elapsed() >= after)
+        };
+        // Only one that has ended waits for what is under way.
+        let before = self.state();
+        if !before.has_ended && !is_due(&before) {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
+        let state = self.state();
+        if !is_due(&state) {
+            return Ok(());
+        }
+        self.shared.journal.check_own(self.target())?;
+        self.state.lock().rests = true;
+        let says = Says::Rests { partition: self.lane.partition, copied: state.tail.copied };
+        self.shared.journal.note(self.target(), says).await
+    }
+
+    fn count(&self) -> Count {
+        self.shared.journal.book().count(self.lane.stream, self.lane.partition)
     }
 
     /// Where a reader goes on here that would go on at this offset in Kafka; where that is not copied yet, at the end. Behind events of others
@@ -117,7 +169,7 @@ impl PartitionCopy {
     pub async fn take(&self, from: KafkaOffset, read: Read) -> Result<bool, ImportError> {
         let mut has_stored = self.turn.lock().await;
         let outcome = match read {
-            _ if self.state().next != from => Ok(()),
+            _ if self.state().next != from || self.state().has_ended => Ok(()),
             Read::Given(fetched) => self.store(from, fetched, &mut has_stored).await,
             Read::OutOfRange => self.find_range(from).await,
             Read::Failed(error) => Err(error),
@@ -138,9 +190,10 @@ impl PartitionCopy {
     }
 
     /// Goes on behind what the stream has.
-    async fn look(&self, latest: &Latest) -> Result<(), ImportError> {
-        let Shared { client, journal, patience, .. } = &*self.shared;
-        let tail = tail::read(client, &self.stream, self.lane.partition, latest, *patience).await?;
+    async fn look(&self, latest: &Latest, noted: Count) -> Result<(), ImportError> {
+        let Shared { client, journal, patience, skips, .. } = &*self.shared;
+        let known = (noted, skips.only_copies);
+        let tail = tail::read(client, &self.stream, self.lane.partition, latest, known, *patience).await?;
         let next = journal.map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
         if next.is_none() && tail.copied > 0 {
             let why = format!("stream {} has events that are no copies of {}", self.stream, self.place);
@@ -148,6 +201,7 @@ impl PartitionCopy {
         }
         let mut state = self.state.lock();
         (state.tail, state.next) = (tail, next.unwrap_or_default());
+        state.settled = Some(Instant::now());
         Ok(())
     }
 
@@ -209,7 +263,13 @@ impl PartitionCopy {
             end += u64::from(piece.events);
         }
         Step(end, next).add_to(&mut steps);
+        if self.state().rests {
+            journal.note(self.target(), Says::Stores { partition: self.lane.partition }).await?;
+            self.state.lock().rests = false;
+        }
         let has_noted = self.note(steps, end).await?;
+        // Whatever is stored from now on is too young to be gone.
+        let known = Count { copied, is_exact: true };
         if session.producer(end).is_none() {
             session = Session(copied);
         }
@@ -218,6 +278,7 @@ impl PartitionCopy {
                 pieces.iter().zip(&numbers).map(|(of, number)| reissue(&of.batch, session.producer(*number)));
             let batches: Vec<Bytes> =
                 batches.collect::<Result<_, _>>().map_err(|error| self.explain(&error.into(), next))?;
+            self.state.lock().settled = None;
             let refused = match client.publish_batches(self.target(), self.lane.partition, &batches).await {
                 Ok(stored) if has_stored || stored.iter().all(|batch| !batch.was_there) => break stored,
                 Ok(_) => None,
@@ -231,7 +292,7 @@ impl PartitionCopy {
             journal.refresh().await?;
             journal.check_own(self.target())?;
             let latest = client.latest(&self.stream).await?;
-            self.look(&latest).await?;
+            self.look(&latest, known).await?;
             match refused {
                 // Nothing was stored for so long that the bus has forgotten the producer.
                 Some(error) if self.state().tail.copied == copied => match error.reason {
@@ -240,7 +301,7 @@ impl PartitionCopy {
                 },
                 _ if has_noted && !has_stored => {
                     journal.note(self.target(), Says::Undo { partition: self.lane.partition }).await?;
-                    return self.look(&latest).await.map(|()| false);
+                    return self.look(&latest, known).await.map(|()| false);
                 }
                 _ => return Ok(false),
             }
@@ -260,16 +321,17 @@ impl PartitionCopy {
         }
         let mut state = self.state.lock();
         (state.tail, state.next) = (Tail { copied: end, session, mixed_from }, next);
+        state.settled = Some(Instant::now());
         Ok(true)
     }
 
     /// Kafka has no such offset.
     async fn find_range(&self, from: KafkaOffset) -> Result<(), ImportError> {
-        let (State { leader, tail, .. }, place) = (self.state(), &self.place);
+        let (State { leader, .. }, place) = (self.state(), &self.place);
         let asked = [(place.clone(), leader)];
         let start = self.shared.kafka.edges(&asked, Edge::Start).await?[place];
         if from < start {
-            if tail.copied > 0 {
+            if self.has_begun() {
                 let lost = format!(
                     "Kafka has dropped offsets {} to {} of {place} before they were copied",
                     from.0,

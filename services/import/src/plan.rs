@@ -115,9 +115,18 @@ impl Plan {
             }
         }
     }
+
+    /// What the user is to hear of it, since this was last asked.
+    pub fn remarks(&self) -> Vec<String> {
+        self.planner.remarks()
+    }
 }
 
 impl Planner {
+    pub fn remarks(&self) -> Vec<String> {
+        std::mem::take(&mut self.shared.remarks.lock())
+    }
+
     pub fn wants(&self, topic: &Topic) -> bool {
         topic.source.topic != NOTES && self.choice.has_topic(&topic.source.topic, topic.is_internal)
     }
@@ -152,6 +161,10 @@ impl Planner {
             false => kafka.groups(|name| self.choice.has_group(name)).await?,
         };
         groups.retain(|group| group.positions.keys().any(|place| ends.contains_key(place)));
+        let all: Vec<&str> = there.keys().map(String::as_str).collect();
+        let chosen: Vec<&str> = topics.iter().map(|plan| plan.topic.as_str()).collect();
+        let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
+        self.shared.remarks.lock().extend(self.choice.idle(&all, &chosen, &names));
         Ok((topics, groups.into_iter().map(|group| group.name).collect()))
     }
 
@@ -182,7 +195,7 @@ impl Planner {
         }
         let Some(row) = unless(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)? else {
             plan.settings = settings_of(plan.partitions, &kafka.configs(name).await?);
-            return Ok(plan);
+            return self.unless_copied(plan).await;
         };
         (plan.settings, plan.version) = (row.settings.unwrap_or_default(), row.version);
         let has_events =
@@ -191,6 +204,30 @@ impl Planner {
         journal.refresh().await?;
         let copied = journal.book().of(StreamId(row.id)).map(|noted| noted.source.clone());
         plan.state = judge(&plan, copied.as_ref(), has_events, &self.region);
+        self.unless_copied(plan).await
+    }
+
+    /// A topic goes into a second stream only if that is named: else a `--rename` was forgotten.
+    async fn unless_copied(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
+        let copies = self.shared.journal.book().copies_of(&plan.source);
+        if copies.is_empty() || !matches!(plan.state, State::New | State::Empty) {
+            return Ok(plan);
+        }
+        let streams = self.shared.client.admin().list_streams().await?;
+        let Some(row) = streams.into_iter().find(|row| copies.contains(&StreamId(row.id))) else {
+            return Ok(plan);
+        };
+        let (topic, first) = (&plan.topic, row.name.unwrap_or_default().stream);
+        if self.choice.renames.contains_key(topic) {
+            let second = &plan.stream;
+            self.shared.remark(format!(
+                "topic {topic} was copied into stream {first}; stream {second} gets a second copy"
+            ));
+        } else {
+            plan.state = State::InTheWay(format!(
+                "it was copied into stream {first}: go on there with --rename {topic}={first}, or ask for a second copy with --rename {topic}={topic}"
+            ));
+        }
         Ok(plan)
     }
 
@@ -264,6 +301,10 @@ fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &s
     State::InTheWay(match copied.map(|copied| copied.differs(source)) {
         Some(None) => return State::Begun,
         Some(Some(why)) if has_events => format!("stream {stream} cannot go on, as {why}; {other_name}"),
+        None if has_events && settings.labels.contains_key(LABEL) => format!(
+            "stream {stream} was copied into, but the notes of that in stream {NOTES} are gone, so it cannot go on. If the move is over, \
+             leave the topic out; else copy it into another stream with --rename {topic}=NAME"
+        ),
         None if has_events => format!("stream {stream} has other events; {other_name}"),
         _ if settings.partitions < *partitions => format!(
             "stream {stream} has {} partitions, and the topic {partitions}: run `meridian stream update {stream} --partitions {partitions}`",
@@ -326,8 +367,10 @@ mod tests {
     #[test]
     fn nothing_is_copied_to_what_is_something_else() {
         let source = |id| Source { cluster: "c".into(), topic: "t".into(), id: Uuid::from_u128(id) };
-        let judged = |partitions, copied: Option<u128>, has_events, region| {
-            let labels = [(LABEL.to_owned(), "us".to_owned())].into();
+        let judged = |partitions, copied: Option<u128>, has_events, region: &str| {
+            // Without a region: a stream that no import has labelled.
+            let labels =
+                (!region.is_empty()).then(|| (LABEL.to_owned(), "us".to_owned())).into_iter().collect();
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
             let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), State::New);
             let plan = TopicPlan {
@@ -346,7 +389,8 @@ mod tests {
         assert_eq!(judged(4, Some(2), false, "us"), State::Empty);
         assert_eq!(judged(2, Some(1), true, "us"), State::Begun, "the topic has grown");
         for (state, wanted) in [
-            (judged(4, None, true, "us"), "other events"),
+            (judged(4, None, true, ""), "other events"),
+            (judged(4, None, true, "us"), "are gone"),
             (judged(2, None, false, "us"), "--partitions 4"),
             (judged(4, Some(2), true, "us"), "made again"),
             (judged(4, None, false, "eu"), "--region us"),

@@ -7,6 +7,7 @@ use meridian_sdk::{Client, ConsumerOptions, Latest, StartFrom, StoredItem};
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 
 use crate::ImportError;
+use crate::notes::Count;
 
 /// Producer ids of imports begin here and end at twice this. Those that nodes give have the node's number above that.
 const IDS: u64 = 1 << 47;
@@ -66,18 +67,22 @@ impl Search {
         }
     }
 
-    /// None: there are events of others, and what was copied before them is gone.
-    fn tail(&self, end: Offset) -> Option<Tail> {
-        match (self.last, self.first) {
-            (Some((session, copied)), first) => {
-                let mixed_from = self.unmixed.or(first).filter(|_| self.unmixed != Some(Offset(copied)));
-                Some(Tail { copied, session, mixed_from })
-            }
-            // Retention has taken all, or there never was anything.
-            (None, None) => Some(Tail { copied: end.0, session: Session(end.0), mixed_from: None }),
-            (None, Some(Offset::ZERO)) => Some(Tail::default()),
-            (None, Some(_)) => None,
+    /// None: what was copied is gone, and nothing says how much it was. `only_copies`: the user says that nobody else has published.
+    fn tail(&self, end: Offset, noted: Count, only_copies: bool) -> Option<Tail> {
+        if let Some((session, copied)) = self.last {
+            let mixed_from = self.unmixed.or(self.first).filter(|_| self.unmixed != Some(Offset(copied)));
+            return Some(Tail { copied, session, mixed_from });
         }
+        // All copies are among the events that were dropped, but so may be those of others.
+        let dropped = self.first.unwrap_or(end).0;
+        let copied = if noted.is_exact || dropped <= noted.copied {
+            noted.copied.min(dropped)
+        } else if only_copies && self.first.is_none() {
+            dropped
+        } else {
+            return None;
+        };
+        Some(Tail { copied, session: Session(copied), mixed_from: None })
     }
 }
 
@@ -87,6 +92,7 @@ pub(crate) async fn read(
     stream: &str,
     partition: Partition,
     Latest { cursor, confirmed: origin }: &Latest,
+    (noted, only_copies): (Count, bool),
     patience: Duration,
 ) -> Result<Tail, ImportError> {
     let end = cursor.next(*origin, partition);
@@ -115,10 +121,14 @@ pub(crate) async fn read(
         let Some(first) = search.first.filter(|first| *first <= from) else { break };
         (until, reach) = (first, reach.saturating_mul(16));
     }
-    search.tail(end).ok_or_else(|| {
+    search.tail(end, noted, only_copies).ok_or_else(|| {
+        let vouch = match search.first {
+            None => "If nothing but imports has ever published to it, go on with --only-copies. ",
+            Some(_) => "",
+        };
         ImportError::Input(format!(
-            "partition {partition} of stream {stream} has only events that others have published, and what was copied is gone: \
-             if the move is over, leave its topic out"
+            "what was copied into partition {partition} of stream {stream} is gone, and the import that did it has not noted how much it was. \
+             {vouch}If the move is over, leave its topic out; else copy that into another stream with --rename"
         ))
     })
 }
@@ -139,7 +149,7 @@ mod tests {
             let producer = number.map(|number| Session(number / 2).producer(number).unwrap());
             search.see(Offset(first + 10 * at as u64), 10, &reissue(&batch, producer).unwrap());
         }
-        let tail = search.tail(Offset(first + 10 * batches.len() as u64))?;
+        let tail = search.tail(Offset(first + 10 * batches.len() as u64), Count::default(), false)?;
         Some((tail.copied, tail.mixed_from.map(|from| from.0)))
     }
 
@@ -147,7 +157,23 @@ mod tests {
     fn the_last_batch_says_how_much_is_copied() {
         assert_eq!(tail(0, &[]), Some((0, None)));
         assert_eq!(tail(0, &[Some(0), Some(10)]), Some((20, None)));
-        assert_eq!(tail(50, &[]), Some((50, None)));
+    }
+
+    #[test]
+    fn events_that_are_gone_count_as_copies_only_by_the_notes_or_the_users_word() {
+        let copied = |first: Option<u64>, end, is_exact, only_copies| {
+            let search = Search { first: first.map(Offset), ..Search::default() };
+            search.tail(Offset(end), Count { copied: 10, is_exact }, only_copies).map(|tail| tail.copied)
+        };
+        assert_eq!(copied(None, 10, true, false), Some(10));
+        assert_eq!(copied(None, 60, true, false), Some(10), "others have published 50");
+        assert_eq!(copied(Some(30), 60, true, false), Some(10));
+        assert_eq!(copied(None, 10, false, false), Some(10), "it was killed before it stored more");
+        assert_eq!(copied(None, 60, false, false), None);
+        assert_eq!(copied(None, 60, false, true), Some(60));
+        assert_eq!(copied(None, 60, true, true), Some(10), "the notes know better");
+        assert_eq!(copied(Some(30), 60, false, true), None);
+        assert_eq!(tail(50, &[]), None);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod report;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
     /// A topic; several with commas between, or again. Without this and --include: all but internal ones.
-    #[arg(long, value_name = "TOPIC", value_delimiter = ',', alias = "topics")]
+    #[arg(long, value_name = "TOPIC", value_delimiter = ',', value_parser = topic, alias = "topics")]
     topic: Vec<String>,
     /// The topics whose whole names match this regular expression, also those that are made later.
     #[arg(long, value_name = "REGEX")]
@@ -55,6 +56,9 @@ pub struct Args {
     /// Go on where Kafka has dropped events before they were copied, and name their offsets.
     #[arg(long)]
     skip_dropped: bool,
+    /// Nothing but imports has published to the streams: go on where an import was killed, and what it had copied is gone since.
+    #[arg(long)]
+    only_copies: bool,
     /// End once all is here that Kafka had committed at the start.
     #[arg(long)]
     until_caught_up: bool,
@@ -71,6 +75,22 @@ pub struct Args {
     target: Target,
 }
 
+fn topic(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("a name is empty: is there a comma too many?") } else { Ok(text.to_owned()) }
+}
+
+fn renames(given: Vec<(String, StreamName)>) -> Result<BTreeMap<String, StreamName>, ImportError> {
+    let mut all = BTreeMap::new();
+    for (topic, stream) in given {
+        if let Some(other) = all.insert(topic.clone(), stream.clone()).filter(|other| *other != stream) {
+            return Err(ImportError::Input(format!(
+                "--rename gives topic {topic} two streams, {other} and {stream}: name one"
+            )));
+        }
+    }
+    Ok(all)
+}
+
 fn rename(text: &str) -> Result<(String, StreamName), String> {
     let (topic, stream) = text.split_once('=').ok_or("write TOPIC=STREAM")?;
     Ok((topic.to_owned(), StreamName::new(stream).map_err(|error| error.to_string())?))
@@ -79,32 +99,40 @@ fn rename(text: &str) -> Result<(String, StreamName), String> {
 /// Runs the command.
 pub async fn run(Command::Kafka(args): Command) -> Outcome {
     let signals = Signals::listen()?;
-    tokio::select! {
-        outcome = Box::pin(copy(args)) => outcome,
+    let mut import = None;
+    let outcome = tokio::select! {
+        outcome = Box::pin(copy(args, &mut import)) => outcome,
         exit = signals.wait() => {
             eprintln!("meridian: the import has ended; run the same again to go on: nothing is stored twice");
             Ok(exit)
         }
+    };
+    if let Some(import) = import {
+        Box::pin(import.end()).await;
     }
+    outcome
 }
 
-async fn copy(args: Args) -> Outcome {
+/// The import is left in `begun`, to be ended whatever ends this.
+async fn copy(args: Args, begun: &mut Option<Import>) -> Outcome {
     let settings = Settings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())?;
     let client = args.target.region(args.timeout)?;
     let choice = Choice {
         topics: args.topic,
         include: args.include,
         exclude: args.exclude,
-        renames: args.rename.into_iter().collect(),
+        renames: renames(args.rename)?,
         groups: args.groups,
         no_groups: args.no_groups,
     };
-    let skips = Skips { too_large: args.skip_too_large, dropped: args.skip_dropped };
+    let skips =
+        Skips { too_large: args.skip_too_large, dropped: args.skip_dropped, only_copies: args.only_copies };
     let plan = Plan::make(settings, choice, skips, client, args.timeout).await?;
+    plan.remarks().iter().for_each(|remark| eprintln!("meridian: {remark}"));
     if args.dry_run {
         return report::plan(&plan, args.json);
     }
-    let mut import = Import::begin(plan).await?;
+    let import = begun.insert(Import::begin(plan).await?);
     let mut report = Report::new(args.json, args.until_caught_up);
     loop {
         let next = import.next().await;

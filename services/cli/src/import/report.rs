@@ -56,7 +56,7 @@ impl Report {
             output::json(&to_json(last))?;
         } else {
             news(None, last).into_iter().take(last.groups.len()).try_for_each(output::line)?;
-            output::line(format_args!("caught up: {}", totals(last)))?;
+            output::line(format_args!("caught up: {}{}", totals(last), but(last)))?;
         }
         Ok(if last.left_out.is_empty() { Exit::Ok } else { Exit::NotSo })
     }
@@ -105,13 +105,17 @@ fn news(before: Option<&Progress>, now: &Progress) -> Vec<String> {
     let mut lines: Vec<String> =
         changed.map(|row| format!("group {} {}", row.group, of_group(row.state).1)).collect();
     if before.map_or(Phase::Copying, |before| before.phase) != now.phase {
-        let but = match &now.left_out[..] {
-            [] => String::new(),
-            topics => format!(" (not for {}: left out)", topics.join(", ")),
-        };
-        lines.push(format!("{}{but}", of_phase(now.phase).1));
+        lines.push(format!("{}{}", of_phase(now.phase).1, but(now)));
     }
     lines
+}
+
+/// The topics of which a word on the whole is not true.
+fn but(progress: &Progress) -> String {
+    match &progress.left_out[..] {
+        [] => String::new(),
+        topics => format!(" (not for {}: left out, or deleted before all was copied)", topics.join(", ")),
+    }
 }
 
 /// For programs, and for people.
@@ -124,7 +128,7 @@ fn of_phase(phase: Phase) -> (&'static str, &'static str) {
         ),
         Phase::PublishersCanSwitch => (
             "publishers_can_switch",
-            "READERS AND PUBLISHERS CAN SWITCH: the copy has caught up, and no group has members in Kafka. Stop the publishers, and start them here once Kafka is drained",
+            "READERS AND PUBLISHERS CAN SWITCH: the copy has caught up, and no group whose positions are copied has members in Kafka. If no other reader is left there, stop the publishers, and start them here once Kafka is drained",
         ),
         Phase::Drained => (
             "drained",
@@ -145,6 +149,13 @@ fn of_group(state: GroupState) -> (&'static str, &'static str) {
         GroupState::BadName => (
             "bad_name",
             "is left out: once escaped, its id is too long for a name, or is that of another group",
+        ),
+        GroupState::Queue => {
+            ("queue", "is left out where a work queue has its name: delete the queue to have it copied")
+        }
+        GroupState::Unknown => (
+            "unknown",
+            "has members in Kafka and has committed nothing: it may read these topics, and has no position to copy",
         ),
     }
 }

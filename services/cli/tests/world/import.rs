@@ -50,6 +50,8 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
         (format!("{kafka} --command-config bad"), 3, "correct the user or the password"),
         (kafka.clone(), 4, "does it want TLS"),
         (format!("{kafka} --command-config good --topic ordres"), 2, "did you mean orders"),
+        (format!("{kafka} --command-config good --topic orders,"), 2, "a comma too many"),
+        (format!("{import} --rename orders=other"), 2, "two streams"),
         (format!("{kafka} --command-config good --topic orders"), 2, "this very cluster"),
     ] {
         let output = user.run(&line);
@@ -89,5 +91,41 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
     assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
     assert!(events("copy", " --group billing").is_empty());
     assert_eq!((read_on.len(), read_on), (120, events("orders", " --group billing")));
+
+    // Nor is it put forward once it is reset here.
+    user.does(&format!("group reset copy billing --to start {us}"));
+    assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
+    assert_eq!(events("copy", " --group billing").len(), 170);
+
+    // What others have published is not taken for copies once all is gone.
+    user.does(&format!("publish copy --file events.ndjson --key-field key {us}"));
+    user.does(&format!("stream trim copy --before now --yes {us}"));
+    until("the copies are gone", || events("copy", "").is_empty());
+    publish(&user, 220..225, us);
+    assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["copied"], 175);
+    assert_eq!(events("copy", "").len(), 5);
+
+    let again =
+        user.run(&format!("{kafka} --command-config good --topic orders --rename orders=other --dry-run"));
+    assert!(String::from_utf8(again.stderr).unwrap().contains("was copied into stream copy"));
+
+    // It ends when its stream is deleted, though it has nothing to store.
+    let mut idle =
+        user.command(&import).stdout(std::fs::File::create(home.join("idle")).unwrap()).spawn().unwrap();
+    until("it has caught up", || said("idle").contains("publishers_can_switch"));
+    user.does(&format!("stream delete copy --yes {us}"));
+    until("it ends", || idle.try_wait().unwrap().is_some());
+    assert!(String::from_utf8(idle.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
+
+    // What is dropped of a partition that was empty when an import saw it is missed.
+    user.does(&format!("stream create late {us}"));
+    let late = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
+    user.does(&late);
+    user.does(&format!("publish late --file events.ndjson --key-field key {us}"));
+    user.does(&format!("stream trim late --before now --yes {us}"));
+    until("the events are gone", || events("late", "").is_empty());
+    let dropped = user.run(&late);
+    assert_eq!(dropped.status.code(), Some(3));
+    assert!(String::from_utf8(dropped.stderr).unwrap().contains("has dropped offsets"));
     world.end();
 }

@@ -49,14 +49,18 @@ struct Search {
     last: Option<(Session, u64)>,
     /// Behind the last one whose number is its offset.
     unmixed: Option<Offset>,
-    /// The first offset that was seen.
+    /// The first offset that was read and is not dropped. It may have no event: a transaction's end, or one that was aborted.
     first: Option<Offset>,
 }
 
 impl Search {
+    fn is_kept(&mut self, offset: Offset) {
+        self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
+    }
+
     /// In any order.
     fn see(&mut self, offset: Offset, events: u32, batch: &[u8]) {
-        self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
+        self.is_kept(offset);
         let Some((session, number)) = Session::of(batch) else { return };
         let next = number + u64::from(events);
         if self.last.is_none_or(|(_, last)| last < next) {
@@ -104,7 +108,7 @@ pub(crate) async fn read(
         let options =
             ConsumerOptions { from: StartFrom::Cursor(start), timeout: patience, ..Default::default() };
         let mut consumer = client.consumer(stream, options)?.only_partitions([partition]);
-        let mut next = from;
+        let (mut next, mut kept) = (from, from);
         while next < until {
             let silent = |_| ImportError::Unreachable(format!("stream {stream} gives nothing in time"));
             match tokio::time::timeout(patience, consumer.next_batch()).await.map_err(silent)?? {
@@ -112,10 +116,16 @@ pub(crate) async fn read(
                     search.see(batch.base, batch.events, &batch.bytes);
                     next = batch.base.plus(batch.events.into());
                 }
-                StoredItem::Gap(gap) if gap.lane.origin == *origin => next = next.max(gap.next),
+                StoredItem::Gap(gap) if gap.lane.origin == *origin => {
+                    (next, kept) = (next.max(gap.next), kept.max(gap.next))
+                }
                 StoredItem::Mark(mark) => next = next.max(mark.cursor.next(*origin, partition)),
                 _ => {}
             }
+        }
+        // Readers are not given what transactions have left, so that only a gap says that something is gone.
+        if kept < until {
+            search.is_kept(kept);
         }
         // What is before a dropped event is dropped too.
         let Some(first) = search.first.filter(|first| *first <= from) else { break };

@@ -155,7 +155,7 @@ fn of_group(state: GroupState) -> (&'static str, &'static str) {
         }
         GroupState::Unknown => (
             "unknown",
-            "has members in Kafka and has committed nothing: it may read these topics, and has no position to copy",
+            "has members in Kafka, and is a share group or has committed nothing: it may read these topics, and has no position to copy",
         ),
     }
 }

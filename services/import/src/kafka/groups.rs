@@ -12,6 +12,8 @@ use crate::offset_map::KafkaOffset;
 
 /// So many groups are asked for at once, each over a connection of its own.
 const AT_ONCE: usize = 4;
+/// The kind of share groups. They have no positions to copy, but are named while they have members.
+const SHARE: &str = "share";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
@@ -36,8 +38,8 @@ impl Kafka {
         for broker in brokers {
             let answer = self.ask(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
             check(answer.error_code, || "its groups".to_owned())?;
-            // Workers of Connect and share groups have no positions.
-            let reads = |group: &ListedGroup| matches!(group.protocol_type.as_str(), "" | "consumer");
+            // Workers of Connect read no topics as a group.
+            let reads = |group: &ListedGroup| matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE);
             let wanted = answer.groups.into_iter().filter(|group| reads(group) && is_wanted(&group.group_id));
             listed.extend(wanted.map(|group| (group.group_id.to_string(), (broker, group))));
         }
@@ -58,6 +60,9 @@ impl Kafka {
             }
             state => !matches!(state, "Empty" | "Dead"),
         };
+        if listed.protocol_type.as_str() == SHARE {
+            return Ok(Group { name: id.to_string(), has_members, positions: BTreeMap::new() });
+        }
         let request = |_| OffsetFetchRequest::default().with_group_id(id.clone()).with_topics(None);
         let answer = self.ask(broker, 2..=7, request).await?;
         check(answer.error_code, what)?;

@@ -12,8 +12,11 @@ use crate::{Caller, group_ids};
 const RESET: &str = "share.auto.offset.reset";
 const LOCK: &str = "share.record.lock.duration.ms";
 const TRIES: &str = "share.delivery.count.limit";
+const ISOLATION: &str = "share.isolation.level";
 /// Where new queues begin.
 const EARLIEST: &str = "earliest";
+/// How queues read.
+const COMMITTED: &str = "read_committed";
 
 /// What a group is configured to. Of several queues the first one says it.
 pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, Refused> {
@@ -22,6 +25,7 @@ pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, R
         settings_of_queues(caller, name.as_str()).await?.into_iter().next().map(|(_, settings)| settings);
     let all = [
         (RESET, Kind::Text, EARLIEST, None, "A new share group begins with what is kept."),
+        (ISOLATION, Kind::Text, COMMITTED, None, "A share group gets what was committed."),
         (
             LOCK,
             Kind::Int,
@@ -112,6 +116,10 @@ impl Wanted {
                      command does not get what was set for the group before: give it --max-tries for {TRIES} and --lease for {LOCK}"
                 ));
             }
+            ISOLATION if value.is_none_or(|value| value.eq_ignore_ascii_case(COMMITTED)) => {}
+            ISOLATION => {
+                return Err(format!("{key} is always {COMMITTED}; a consumer group can read the rest too"));
+            }
             _ => return Err(format!("of a group {LOCK} and {TRIES} can be set, and not {key}")),
         }
         Ok(())
@@ -130,11 +138,19 @@ mod tests {
     #[test]
     fn what_a_queue_has_is_taken_and_nothing_else() {
         let mut wanted = Wanted::default();
-        for (key, value) in [(RESET, "latest"), (LOCK, "0"), (TRIES, "many"), ("share.isolation.level", "x")]
-        {
+        let refused = [
+            (RESET, "latest"),
+            (LOCK, "0"),
+            (TRIES, "many"),
+            (ISOLATION, "read_uncommitted"),
+            ("other", "x"),
+        ];
+        for (key, value) in refused {
             assert!(wanted.take(key, SET, Some(value)).is_err(), "{key}");
         }
-        assert_eq!((wanted.take(RESET, SET, Some("earliest")), &wanted), (Ok(()), &Wanted::default()));
+        for (key, value) in [(RESET, "earliest"), (ISOLATION, "read_committed")] {
+            assert_eq!((wanted.take(key, SET, Some(value)), &wanted), (Ok(()), &Wanted::default()));
+        }
         wanted.take(LOCK, SET, Some("15000")).unwrap();
         wanted.take(TRIES, DELETE, None).unwrap();
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };

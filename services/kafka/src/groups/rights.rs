@@ -113,7 +113,9 @@ pub(super) async fn guest<C: Caller>(
         }
     }
     if streams.is_empty() && before.is_none() {
-        check(caller, CONSUME, group, topics.iter().map(ToString::to_string).collect()).await?;
+        // A name that no stream can have is of a topic that is not there. To refuse the group for it would end its client.
+        let possible = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
+        check(caller, CONSUME, group, possible.map(|name| name.to_string()).collect()).await?;
     }
     Ok(Guest { caller: caller.clone(), host: kept(&session.address().to_string()), streams })
 }

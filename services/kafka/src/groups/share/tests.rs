@@ -57,6 +57,9 @@ impl Rig {
         let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Queue>>::default());
         kept.lock().cursor = Cursor::start(bus.stream("orders", 2).id).to_bytes().into();
         bus.on("/meridian.v1.AccessService/CheckAccess", |request: v1::CheckAccessRequest| {
+            if request.resource.contains('^') {
+                return Err(ApiError::new(Reason::InvalidArgument, "no stream can be called so"));
+            }
             let allowed = ["@mails", "@billing"].iter().any(|name| request.resource.ends_with(name));
             Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
         });
@@ -324,6 +327,19 @@ async fn beat(session: &Session<FakeCaller>, group: &'static str, epoch: i32) ->
         .with_member_epoch(epoch)
         .with_subscribed_topic_names((epoch == 0).then(|| names.into()));
     share_group_heartbeat(session, 1, request).await
+}
+
+#[tokio::test]
+async fn who_names_a_topic_that_cannot_be_is_a_member_without_partitions() {
+    let rig = Rig::new();
+    let session = rig.connect();
+    let joins = ShareGroupHeartbeatRequest::default()
+        .with_member_id("one".into())
+        .with_subscribed_topic_names(Some(vec![TopicName("^orders$".into())]));
+    let joined = share_group_heartbeat(&session, 1, joins.clone().with_group_id(mails())).await;
+    assert_eq!((joined.error_code, joined.assignment.map(|has| has.topic_partitions.len())), (0, Some(0)));
+    let refused = share_group_heartbeat(&session, 1, joins.with_group_id(GroupId("other".into()))).await;
+    assert_eq!(refused.error_code, ResponseError::GroupAuthorizationFailed.code());
 }
 
 #[tokio::test]

@@ -22,6 +22,7 @@ use crate::coordinator::share::holding::{Said, Verdict};
 use crate::coordinator::share::sharing::{Sharer, Sharing, settle};
 use crate::groups::{kept, per_topic};
 use crate::session::Session;
+use crate::topic::find;
 
 /// The epochs by which a session begins, and ends.
 pub(super) const OPENS: i32 = 0;
@@ -96,7 +97,8 @@ pub(super) async fn acknowledge<C: Caller>(
     sharing: &Sharing<C>,
     all: &Acknowledgements,
 ) -> Results {
-    let lost = || {
+    let lost = |partition: TopicPartition| -> Result<(), Refused> {
+        find::by_id(caller, partition.topic).ok_or(ResponseError::UnknownTopicId)?;
         let message = "an event is not this member's any more: its lease was over; the queue's lease can be made longer";
         Err(Refused::new(ResponseError::InvalidRecordState, message))
     };
@@ -109,7 +111,7 @@ pub(super) async fn acknowledge<C: Caller>(
                 let outcome = outcome(verdict, lease.lasts);
                 outcomes.push((lease, outcome));
             }
-            if judged.has_strangers { lost() } else { Ok(()) }
+            if judged.has_strangers { lost(*partition) } else { Ok(()) }
         });
         results.insert(*partition, result);
     }
@@ -127,7 +129,7 @@ pub(super) async fn acknowledge<C: Caller>(
         }
         let refused = match settled {
             Ok(true) => continue,
-            Ok(false) => lost(),
+            Ok(false) => lost(place.0),
             // At this one clients say the same again; where they hear of another leader, they give up.
             Err(error) if error.reason.is_passing() => {
                 Err(Refused::new(ResponseError::RequestTimedOut, &error.message))

@@ -218,6 +218,16 @@ async fn what_the_bus_did_not_hear_can_be_said_again_and_a_lost_lease_is_told() 
 }
 
 #[tokio::test]
+async fn what_is_said_of_a_topic_that_is_gone_is_refused_for_that() {
+    let rig = Rig::new();
+    let session = rig.connect();
+    fetch(&session, rig.request(0, &["orders"], &[])).await;
+    let mut request = rig.request(1, &["orders"], &[(0, 1)]).with_max_records(0);
+    request.topics[0].topic_id = uuid::Uuid::max();
+    assert_eq!(acknowledged(&fetch(&session, request).await), ResponseError::UnknownTopicId.code());
+}
+
+#[tokio::test]
 async fn an_event_whose_lease_is_renewed_stays_with_its_member() {
     let rig = Rig::new();
     let session = rig.connect();

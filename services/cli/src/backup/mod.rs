@@ -41,7 +41,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => until_told(create::run(args)).await,
         Command::Verify(args) => until_told(verify::run(args)).await,
-        Command::Restore(args) => until_told(restore::run(args)).await,
+        Command::Restore(args) => Box::pin(until_told(restore::run(args))).await,
         // It may end at any moment, also while it asks.
         Command::Prune(args) => prune::run(args).await,
     }

@@ -1,7 +1,12 @@
 //! A group whose coordinator says who gets what, by Kafka's consumer protocol (KIP-848). With each sign of life a member hears what it has.
 //! What it is to give up goes to others once it has said that it has not got it any more, or is gone. Pure: time comes in.
 //!
-//! In: signs of life, and the time. Out: what a member has. Must never give a partition to a member while another one may still have it.
+//! In: signs of life, and the time. Out: what a member has. Must never give a partition to a member while another one has it by its own word,
+//! nor take commits of it from two.
+//!
+//! That word is all that the protocol has, and it is the same for "given up" and "not taken up yet". A member that says so, misses the answer, and
+//! then takes the partition up as it was told earlier reads it beside its next owner, as in Kafka. Its commits are refused, and its next sign of
+//! life is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -128,6 +128,10 @@ struct Client {
     /// It has to say all: the last answer did not come.
     is_unsure: bool,
     has_news: bool,
+    /// What it was told and had not got, by its word in signs of life whose answers it lacks.
+    denied: BTreeSet<TopicPartition>,
+    /// What it has taken up after that word. Another may have it too, unless an answer has confirmed it since.
+    late: BTreeSet<TopicPartition>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -177,13 +181,17 @@ impl Sim {
             owns: (says_all || client.has_news).then(|| client.owns.clone()),
             ..beat(&client.id, client.epoch, reads)
         };
+        let denied: Vec<_> =
+            sign.owns.iter().flat_map(|owns| client.told.difference(owns)).copied().collect();
         let told = self.group.hear(sign, self.now);
         client.is_unsure = is_lost;
         match told {
-            _ if is_lost => {}
+            _ if is_lost => client.denied.extend(denied),
             Ok(told) => {
                 (client.epoch, client.has_news) = (told.epoch, false);
                 client.told = told.has.unwrap_or_else(|| std::mem::take(&mut client.told));
+                client.denied.clear();
+                client.late.retain(|late| !client.told.contains(late));
             }
             Err(ResponseError::UnreleasedInstanceId) => {}
             Err(ResponseError::FencedMemberEpoch) => {
@@ -201,6 +209,8 @@ impl Sim {
             client.owns.extend(&client.told);
         }
         client.has_news |= client.owns != before;
+        client.late.extend(client.owns.difference(&before).filter(|new| client.denied.contains(new)));
+        client.late.retain(|late| client.owns.contains(late));
         self.had.extend(client.owns.iter().map(|own| (client.id.clone(), client.epoch, *own)));
     }
 
@@ -228,7 +238,7 @@ impl Sim {
         for client in &self.clients {
             let known = self.group.members().get(&client.id);
             if known.is_some_and(|known| [known.epoch, known.before].contains(&client.epoch)) {
-                for own in &client.owns {
+                for own in client.owns.difference(&client.late) {
                     assert_eq!(owners.insert(*own, &client.id), None, "two have {own:?}");
                 }
             }
@@ -249,6 +259,32 @@ impl Sim {
             && self.group.members().len() == 4
             && owned == self.partitions as usize + 3
     }
+}
+
+/// As in Kafka: "I have given it up" and "I have not taken it up yet" are the same word.
+#[test]
+fn who_takes_up_late_what_it_has_denied_commits_none_of_it_and_drops_it_with_the_next_answer() {
+    use Act::{Beat, Follow, Lose, Wait};
+    let mut sim = Sim::new();
+    // 1 hears of partitions, and does not take them up. 3 comes, and is to have some of them.
+    let hears = [Beat(0), Beat(1), Beat(0), Lose(0), Beat(1), Wait(10_000), Beat(1), Beat(3)];
+    // 1 misses that it is to give them up, says that it has not got them, and misses that answer too.
+    for act in hears.into_iter().chain([Lose(1), Lose(1), Beat(3), Follow(1), Follow(3)]) {
+        sim.act(act);
+        sim.check();
+    }
+    let (late, next) = (sim.clients[1].clone(), sim.clients[3].clone());
+    let both: Vec<_> = late.owns.intersection(&next.owns).copied().collect();
+    assert!(!both.is_empty(), "{late:?} {next:?}");
+    for one in &both {
+        let mut commit = |by: &Client| sim.group.check_commit(&by.id, by.epoch, &[*one], sim.now);
+        assert_eq!((commit(&late), commit(&next)), (Err(ResponseError::StaleMemberEpoch), Ok(())));
+    }
+
+    sim.act(Beat(1));
+    let late = &sim.clients[1];
+    assert_eq!((late.epoch, late.owns.len(), late.told.len()), (0, 0, 0), "it is fenced, and comes anew");
+    sim.check();
 }
 
 fn any_act() -> impl Strategy<Value = Act> {

@@ -356,26 +356,13 @@ impl<'a> Copying<'a> {
                 let open = open.ok().and_then(Result::ok).unwrap_or_default();
                 return Err(stalled(name, &left, &open, regions, patience));
             };
-            match item? {
-                StoredItem::Batch(batch) => {
-                    // What others publish meanwhile is no sign of what is waited for.
-                    if left.contains_key(&batch.lane) {
-                        came = Instant::now();
-                    }
-                    self.events += u64::from(batch.events);
-                    self.bytes += batch.bytes.len() as u64;
-                    self.packer.add(&batch, &self.positions);
-                    pass(&mut left, batch.lane, batch.base.plus(u64::from(batch.events)));
-                    told(self);
-                }
-                StoredItem::Gap(gap) => {
-                    came = Instant::now();
-                    pass(&mut left, gap.lane, gap.next);
-                    self.packer.skip(gap, &self.positions);
-                }
-                StoredItem::Mark(mark) => {
-                    mark.cursor.lanes().for_each(|(lane, next)| pass(&mut left, lane, next))
-                }
+            let item = item?;
+            let is_batch = matches!(item, StoredItem::Batch(_));
+            if self.add(item, &mut left) {
+                came = Instant::now();
+            }
+            if is_batch {
+                told(self);
             }
             // The region says once where lanes begin. The next run would ask for those that it has no place in from offset 0 on.
             if std::mem::take(&mut is_at_the_start)
@@ -391,6 +378,30 @@ impl<'a> Copying<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Takes what a reader is given. Whether that is a sign of what is waited for: what others publish meanwhile is none.
+    fn add(&mut self, item: StoredItem, left: &mut HashMap<Lane, Offset>) -> bool {
+        match item {
+            StoredItem::Batch(batch) => {
+                let is_awaited = left.contains_key(&batch.lane);
+                self.events += u64::from(batch.events);
+                self.bytes += batch.bytes.len() as u64;
+                self.packer.add(&batch, &self.positions);
+                pass(left, batch.lane, batch.base.plus(u64::from(batch.events)));
+                is_awaited
+            }
+            StoredItem::Gap(gap) => {
+                pass(left, gap.lane, gap.next);
+                self.packer.skip(gap, &self.positions);
+                true
+            }
+            StoredItem::Mark(mark) => {
+                mark.cursor.lanes().for_each(|(lane, next)| pass(left, lane, next));
+                self.packer.pass(&mark.cursor, &self.positions);
+                false
+            }
+        }
     }
 
     /// Has the pack stored. Until it is, at most one more is filled.

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 
 use futures::TryStreamExt as _;
-use meridian_sdk::{ApiError, StoredBatch};
+use meridian_sdk::{ApiError, Mark, StoredBatch};
 use meridian_types::Partition;
 use tempfile::TempDir;
 
@@ -300,6 +300,34 @@ async fn offsets_that_transactions_took_are_not_taken_for_lost_events() {
     let found = prunable(&place(&folder), Keep::default()).await.unwrap();
     assert_eq!(found.going(), [1]);
     assert!(found.lost.is_empty(), "{:?}", found.lost);
+}
+
+#[tokio::test]
+async fn the_next_backup_does_not_ask_for_what_transactions_left_at_the_end() {
+    let folder = TempDir::new().unwrap();
+    let archive = archive(&folder).await;
+    // Partition 0 ends with a marker, and partition 1 has nothing but an aborted transaction.
+    let committed = batch(0, 0, 2);
+    let mut end = Cursor::start(STREAM);
+    end.set(committed.lane.origin, Partition(0), Offset(3));
+    end.set(committed.lane.origin, Partition(1), Offset(5));
+    let mark = || StoredItem::Mark(Mark { cursor: end.clone(), caught_up: true });
+    let mut left = end.lanes().collect();
+    let mut first = copying(&archive, STREAM, 1, None).await;
+    first.add(StoredItem::Batch(committed), &mut left);
+    first.add(mark(), &mut left);
+    assert!(left.is_empty());
+    let first = first.ends().await;
+
+    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
+    assert_eq!(second.positions.cursor(STREAM), end, "a region that has dropped these would name a gap");
+    second.add(mark(), &mut left);
+    assert!(second.packer.is_empty(), "nothing is new");
+    second.add(StoredItem::Batch(batch(1, 5, 1)), &mut left);
+    second.add(mark(), &mut left);
+    let second = second.ends().await;
+    assert_eq!((second.events(), second.lacking.len()), (3, 0));
+    assert_eq!(read(&archive, &second).await, Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])])));
 }
 
 #[tokio::test]

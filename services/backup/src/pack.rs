@@ -153,6 +153,19 @@ impl Packer {
         }
     }
 
+    /// All before this place was given. Behind a lane's last batch are the ends of transactions, and aborted events: they are not missed when
+    /// they are dropped.
+    pub fn pass(&mut self, cursor: &Cursor, before: &Positions) {
+        for (lane, next) in cursor.lanes() {
+            let lane = LaneName::from(lane);
+            if next > before.0.get(&lane).map_or(Offset::ZERO, |reached| reached.next) {
+                let number = self.part(lane, next, before);
+                let part = &mut self.parts[number];
+                part.next = part.next.max(next);
+            }
+        }
+    }
+
     fn part(&mut self, lane: LaneName, begins: Offset, before: &Positions) -> usize {
         *self.numbers.entry(lane).or_insert_with(|| {
             let from = before.0.get(&lane).map_or(begins, |reached| reached.next);

@@ -60,6 +60,8 @@ pub enum GroupState {
 type Positions = BTreeMap<Lane, (Offset, String)>;
 /// A stream's name, and a group's.
 type Key = (String, String);
+/// Where the lanes of a stream begin, as far as they are kept.
+type Starts = HashMap<Lane, Offset>;
 
 /// What this run knows of the bus's groups.
 #[derive(Default)]
@@ -70,6 +72,10 @@ pub(crate) struct Groups {
     used: HashSet<Key>,
     /// Those of which the notes say that they have moved.
     moved: HashSet<Key>,
+    /// By stream, and when that was asked.
+    starts: HashMap<String, (Instant, Starts)>,
+    /// Those that were named for being behind that.
+    behind: HashSet<Key>,
 }
 
 impl Groups {
@@ -89,6 +95,11 @@ impl Groups {
         self.used.retain(|key| here.contains_key(key));
         self.moved.retain(|key| here.contains_key(key));
         self.used.extend(here.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
+
+        // Behind events of others a group stays where it is however it reads on in Kafka, so that retention comes nearer.
+        let mixed = copies.values().filter(|(copy, _)| copy.state().tail.mixed_from.is_some());
+        let mixed: HashSet<&str> = mixed.map(|(copy, _)| copy.stream.as_str()).collect();
+        self.starts.retain(|stream, (at, _)| at.elapsed() < FOLLOW_EVERY && !mixed.contains(stream.as_str()));
 
         let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut rows = Vec::new();
@@ -111,12 +122,21 @@ impl Groups {
                 continue;
             };
             let (mut has_moved, mut is_queue) = (false, false);
-            for (stream, wanted) in by_stream {
+            for (stream, mut wanted) in by_stream {
                 let key = (stream.to_owned(), own.to_string());
                 if here.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
                     is_queue = true;
-                } else {
-                    has_moved |= !self.set(shared, key, wanted, has_members).await?;
+                    continue;
+                }
+                let is_behind = !self.moved.contains(&key)
+                    && keep_within(&mut wanted, self.starts(shared, stream).await?);
+                if !self.set(shared, key.clone(), wanted, has_members).await? {
+                    has_moved = true;
+                } else if is_behind && self.behind.insert(key) {
+                    shared.remark(format!(
+                        "stream {stream} has dropped events that group {name} has not read: it goes on at the first that is kept. \
+                         More may go until its members start here: give them auto.offset.reset=earliest"
+                    ));
                 }
             }
             let state = match (has_moved, has_members) {
@@ -130,6 +150,17 @@ impl Groups {
             rows.push(GroupRow { group: name, state, has_members });
         }
         Ok(rows)
+    }
+
+    async fn starts(&mut self, shared: &Shared, stream: &str) -> Result<&Starts, ImportError> {
+        if !self.starts.contains_key(stream) {
+            let kept = shared.client.admin().retention(stream, None).await?.lanes;
+            let starts = kept
+                .iter()
+                .filter_map(|of| Some((Lane::try_from(of.lane.as_ref()?).ok()?, Offset(of.first))));
+            self.starts.insert(stream.to_owned(), (Instant::now(), starts.collect()));
+        }
+        Ok(&self.starts[stream].1)
     }
 
     /// False: it reads here.
@@ -198,6 +229,18 @@ impl Groups {
     }
 }
 
+/// Moves positions up to what is kept; whether one was before that. There Kafka's clients would be out of range, and by default go on at the
+/// end: behind events that they have not read.
+fn keep_within(positions: &mut Positions, starts: &Starts) -> bool {
+    let mut was_before = false;
+    for (lane, (next, _)) in positions {
+        if let Some(start) = starts.get(lane).filter(|start| **start > *next) {
+            (*next, was_before) = (*start, true);
+        }
+    }
+    was_before
+}
+
 /// The name of a group here, by which the Kafka listener finds it too. `ids`: of all groups, of which no two may share their positions.
 fn name_here(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
@@ -245,6 +288,19 @@ mod tests {
         assert!(!has_moved(&[20, 10], 3), "a run was killed while it put it");
         assert!(has_moved(&[7], 8) && has_moved(&[], 8));
         assert!(has_moved(&[20], 20), "it was reset here");
+    }
+
+    #[test]
+    fn no_group_is_put_before_what_is_kept() {
+        let lane = |partition| Lane { partition: Partition(partition), ..Lane::default() };
+        let at = |offsets: [u64; 3]| -> Positions {
+            (0..).zip(offsets).map(|(of, next)| (lane(of), (Offset(next), "note".to_owned()))).collect()
+        };
+        let starts = Starts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
+        let mut positions = at([3, 9, 0]);
+        assert!(keep_within(&mut positions, &starts));
+        assert_eq!(positions, at([7, 9, 0]));
+        assert!(!keep_within(&mut positions, &starts));
     }
 
     #[test]

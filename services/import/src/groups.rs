@@ -103,7 +103,7 @@ impl Groups {
 
         let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut rows = Vec::new();
-        for Group { name, has_members, positions } in groups {
+        for Group { name, has_members, positions, .. } in groups {
             if has_members && positions.is_empty() {
                 rows.push(GroupRow { group: name, state: GroupState::Unknown, has_members });
                 continue;

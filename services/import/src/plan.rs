@@ -12,7 +12,7 @@ use meridian_types::{Offset, Partition, StreamId};
 use crate::choice::Choice;
 use crate::error::{ImportError, unless};
 use crate::journal::{Journal, NOTES};
-use crate::kafka::{Configs, Edge, Kafka, Place, Topic};
+use crate::kafka::{Configs, Edge, Group, Kafka, Place, Topic};
 use crate::notes::Source;
 use crate::partition::{Shared, Skips};
 use crate::settings::Settings;
@@ -160,6 +160,7 @@ impl Planner {
             true => Vec::new(),
             false => kafka.groups(|name| self.choice.has_group(name)).await?,
         };
+        self.shared.remarks.lock().extend(of_share_groups(&groups));
         groups.retain(|group| group.positions.keys().any(|place| ends.contains_key(place)));
         let all: Vec<&str> = there.keys().map(String::as_str).collect();
         let chosen: Vec<&str> = topics.iter().map(|plan| plan.topic.as_str()).collect();
@@ -207,26 +208,16 @@ impl Planner {
         self.unless_copied(plan).await
     }
 
-    /// A topic goes into a second stream only if that is named: else a `--rename` was forgotten.
+    /// Looks whether a topic that would begin anew has a stream already.
     async fn unless_copied(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
         let copies = self.shared.journal.book().copies_of(&plan.source);
         if copies.is_empty() || !matches!(plan.state, State::New | State::Empty) {
             return Ok(plan);
         }
         let streams = self.shared.client.admin().list_streams().await?;
-        let Some(row) = streams.into_iter().find(|row| copies.contains(&StreamId(row.id))) else {
-            return Ok(plan);
-        };
-        let (topic, first) = (&plan.topic, row.name.unwrap_or_default().stream);
-        if self.choice.renames.contains_key(topic) {
-            let second = &plan.stream;
-            self.shared.remark(format!(
-                "topic {topic} was copied into stream {first}; stream {second} gets a second copy"
-            ));
-        } else {
-            plan.state = State::InTheWay(format!(
-                "it was copied into stream {first}: go on there with --rename {topic}={first}, or ask for a second copy with --rename {topic}={topic}"
-            ));
+        match second_copy(&plan, &copies, streams, self.choice.renames.contains_key(&plan.topic)) {
+            Ok(remark) => self.shared.remarks.lock().extend(remark),
+            Err(why) => plan.state = State::InTheWay(why),
         }
         Ok(plan)
     }
@@ -281,6 +272,39 @@ impl Planner {
             _ => admin.update_stream(&plan.stream, settings, plan.version).await?,
         };
         Ok(StreamId(row.id))
+    }
+}
+
+/// Also of those without members: whoever has stopped these is about to start them here.
+fn of_share_groups(groups: &[Group]) -> Option<String> {
+    let names: Vec<&str> = groups.iter().filter(|of| of.is_share).map(|of| of.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "share groups are not copied, and here they would get all events again: {}. Let one that reads these topics finish in Kafka, \
+             and before it or any publisher starts here, run `meridian queue create STREAM GROUP --from end`",
+            names.join(", ")
+        )
+    })
+}
+
+/// What the user is to hear of a topic that was copied into one of `copies`, if that is among the streams still. It goes into a second one only
+/// if that `is_named`: else a `--rename` was forgotten.
+fn second_copy(
+    plan: &TopicPlan,
+    copies: &[StreamId],
+    streams: Vec<v1::Stream>,
+    is_named: bool,
+) -> Result<Option<String>, String> {
+    let Some(row) = streams.into_iter().find(|row| copies.contains(&StreamId(row.id))) else {
+        return Ok(None);
+    };
+    let (topic, first, second) = (&plan.topic, row.name.unwrap_or_default().stream, &plan.stream);
+    if is_named {
+        Ok(Some(format!("topic {topic} was copied into stream {first}; stream {second} gets a second copy")))
+    } else {
+        Err(format!(
+            "it was copied into stream {first}: go on there with --rename {topic}={first}, or ask for a second copy with --rename {topic}={topic}"
+        ))
     }
 }
 
@@ -341,6 +365,42 @@ mod tests {
 
     use super::*;
 
+    fn source(id: u128) -> Source {
+        Source { cluster: "c".into(), topic: "t".into(), id: Uuid::from_u128(id) }
+    }
+
+    fn plan(settings: v1::StreamSettings) -> TopicPlan {
+        let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), State::New);
+        TopicPlan { topic, stream, partitions: 4, offsets: 0, state, settings, source: source(1), version: 1 }
+    }
+
+    #[test]
+    fn a_forgotten_rename_makes_no_second_copy() {
+        let second = |copy, is_named| {
+            let name = Some(v1::StreamRef { stream: "first".into(), ..Default::default() });
+            let streams = vec![v1::Stream { id: 7, name, ..Default::default() }];
+            second_copy(&plan(v1::StreamSettings::default()), &[StreamId(copy)], streams, is_named)
+        };
+        let why = second(7, false).unwrap_err();
+        assert!(why.contains("--rename t=first") && why.contains("--rename t=t"), "{why}");
+        assert!(second(7, true).unwrap().unwrap().contains("stream t gets a second copy"));
+        assert_eq!(second(6, false), Ok(None), "the first copy was deleted");
+    }
+
+    #[test]
+    fn share_groups_are_named_with_members_or_without() {
+        let groups = [("billing", false, true), ("idle", true, false), ("workers", true, true)].map(
+            |(name, is_share, has_members)| Group {
+                name: name.into(),
+                is_share,
+                has_members,
+                positions: BTreeMap::new(),
+            },
+        );
+        assert!(of_share_groups(&groups).unwrap().contains(": idle, workers. "));
+        assert_eq!(of_share_groups(&groups[..1]), None);
+    }
+
     #[test]
     fn a_stream_keeps_what_its_topic_keeps() {
         let kept = |policy: &str, ms: &str, bytes: &str| {
@@ -366,24 +426,12 @@ mod tests {
 
     #[test]
     fn nothing_is_copied_to_what_is_something_else() {
-        let source = |id| Source { cluster: "c".into(), topic: "t".into(), id: Uuid::from_u128(id) };
         let judged = |partitions, copied: Option<u128>, has_events, region: &str| {
             // Without a region: a stream that no import has labelled.
             let labels =
                 (!region.is_empty()).then(|| (LABEL.to_owned(), "us".to_owned())).into_iter().collect();
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
-            let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), State::New);
-            let plan = TopicPlan {
-                topic,
-                stream,
-                partitions: 4,
-                offsets: 0,
-                state,
-                settings,
-                source: source(1),
-                version: 1,
-            };
-            judge(&plan, copied.map(source).as_ref(), has_events, region)
+            judge(&plan(settings), copied.map(source).as_ref(), has_events, region)
         };
         assert_eq!(judged(4, None, false, "us"), State::Empty);
         assert_eq!(judged(4, Some(2), false, "us"), State::Empty);

@@ -12,12 +12,13 @@ use crate::offset_map::KafkaOffset;
 
 /// So many groups are asked for at once, each over a connection of its own.
 const AT_ONCE: usize = 4;
-/// The kind of share groups. They have no positions to copy, but are named while they have members.
+/// The kind of share groups. They have no positions to copy, but are named.
 const SHARE: &str = "share";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub name: String,
+    pub is_share: bool,
     /// As it was before its positions were read: without members they are its last.
     pub has_members: bool,
     pub positions: BTreeMap<Place, Committed>,
@@ -61,7 +62,12 @@ impl Kafka {
             state => !matches!(state, "Empty" | "Dead"),
         };
         if listed.protocol_type.as_str() == SHARE {
-            return Ok(Group { name: id.to_string(), has_members, positions: BTreeMap::new() });
+            return Ok(Group {
+                name: id.to_string(),
+                is_share: true,
+                has_members,
+                positions: BTreeMap::new(),
+            });
         }
         let request = |_| OffsetFetchRequest::default().with_group_id(id.clone()).with_topics(None);
         let answer = self.ask(broker, 2..=7, request).await?;
@@ -74,6 +80,82 @@ impl Kafka {
                 positions.insert(Place::of(&topic.name, partition.partition_index), Committed { next, note });
             }
         }
-        Ok(Group { name: id.to_string(), has_members, positions })
+        Ok(Group { name: id.to_string(), is_share: false, has_members, positions })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{Bytes, BytesMut};
+    use kafka_protocol::messages::api_versions_response::ApiVersion;
+    use kafka_protocol::messages::{
+        ApiKey, ApiVersionsResponse, GroupId, ListGroupsResponse, OffsetFetchResponse, ResponseHeader,
+    };
+    use kafka_protocol::protocol::{Encodable as _, decode_request_header_from_buffer};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::Settings;
+
+    /// Each with its kind and its state.
+    const GROUPS: [(&str, &str, &str); 4] = [
+        ("billing", "consumer", "Stable"),
+        ("connect", "connect", "Stable"),
+        ("idle", SHARE, "Empty"),
+        ("workers", SHARE, "Stable"),
+    ];
+
+    /// A broker that has these groups, and no positions.
+    async fn serve(mut stream: TcpStream) {
+        while let Ok(length) = stream.read_u32().await {
+            let mut request = vec![0; length as usize];
+            stream.read_exact(&mut request).await.unwrap();
+            let mut request = Bytes::from(request);
+            let header = decode_request_header_from_buffer(&mut request).unwrap();
+            let (key, version) =
+                (ApiKey::try_from(header.request_api_key).unwrap(), header.request_api_version);
+            let mut answer = BytesMut::new();
+            let head = ResponseHeader::default().with_correlation_id(header.correlation_id);
+            head.encode(&mut answer, key.response_header_version(version)).unwrap();
+            let encoded = match key {
+                ApiKey::ApiVersions => {
+                    let offer = |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
+                    let offered = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(offer);
+                    ApiVersionsResponse::default().with_api_keys(offered.into()).encode(&mut answer, version)
+                }
+                ApiKey::ListGroups => {
+                    let groups = GROUPS.map(|(id, kind, state)| {
+                        let group = ListedGroup::default().with_group_id(GroupId(id.into()));
+                        group.with_protocol_type(kind.into()).with_group_state(state.into())
+                    });
+                    ListGroupsResponse::default().with_groups(groups.into()).encode(&mut answer, version)
+                }
+                _ => {
+                    assert!(request.windows(7).any(|id| id == b"billing"), "only it can have positions");
+                    OffsetFetchResponse::default().encode(&mut answer, version)
+                }
+            };
+            encoded.unwrap();
+            stream.write_u32(answer.len().try_into().unwrap()).await.unwrap();
+            stream.write_all(&answer).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn share_groups_are_listed_and_not_asked_for_positions() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(serve(stream));
+            }
+        });
+        let kafka = Kafka::new(Settings::read(Some(&address), None).unwrap());
+        kafka.brokers.lock().insert(BrokerId(1), kafka.settings.servers[0].clone());
+        let groups = kafka.groups(|_| true).await.unwrap();
+        let groups: Vec<_> =
+            groups.iter().map(|of| (of.name.as_str(), of.is_share, of.has_members)).collect();
+        assert_eq!(groups, [("billing", false, true), ("idle", true, false), ("workers", true, true)]);
     }
 }

@@ -19,6 +19,8 @@ use crate::settings::Settings;
 
 /// The label that says in which region a stream is copied. Notes cannot: another region's come too late.
 const LABEL: &str = "kafka-import";
+/// The label of a compacted topic's stream, as the Kafka listener keeps it: Connect and Kafka Streams look whether their topics are compacted.
+const POLICY_LABEL: &str = "kafka.cleanup.policy";
 /// The shortest retention that a stream can have.
 const SHORTEST_MS: u64 = 60_000;
 /// `max.message.bytes` where nobody has set it, since Kafka 2.5 and before. A stream takes about that without a label.
@@ -55,6 +57,17 @@ pub struct TopicPlan {
     pub(crate) source: Source,
     /// Of the stream's row, if there is one.
     version: u64,
+}
+
+impl TopicPlan {
+    /// What its stream has of a topic's configuration besides retention, in Kafka's words.
+    pub fn configured(&self) -> Vec<String> {
+        let label = |name| self.settings.labels.get(name);
+        let largest = label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
+        let compacted = label(POLICY_LABEL)
+            .map(|policy| format!("cleanup.policy={policy} (events need keys, and none is compacted away)"));
+        largest.into_iter().chain(compacted).collect()
+    }
 }
 
 /// What there is of a topic's stream.
@@ -340,11 +353,9 @@ fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &s
 
 /// A stream that takes what a topic takes, and keeps what it keeps. One that is only compacted keeps all.
 fn settings_of(partitions: u32, configs: &Configs) -> v1::StreamSettings {
-    const POLICY: &str = "cleanup.policy";
-    let policy = configs.get(POLICY).map_or("delete", String::as_str);
+    let policy = configs.get("cleanup.policy").map_or("delete", String::as_str);
     let bound = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.contains("delete"));
-    // As the Kafka listener keeps it: Connect and Kafka Streams look whether their topics are compacted.
-    let compacted = policy.contains("compact").then(|| (format!("kafka.{POLICY}"), policy.to_owned()));
+    let compacted = policy.contains("compact").then(|| (POLICY_LABEL.to_owned(), policy.to_owned()));
     let largest =
         configs.get("max.message.bytes").filter(|bytes| !USUAL_MESSAGE_BYTES.contains(&bytes.as_str()));
     let largest = largest.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
@@ -422,6 +433,18 @@ mod tests {
         };
         assert_eq!(label("10485760").as_deref(), Some("10485760"));
         assert_eq!(label("1048588"), None);
+    }
+
+    #[test]
+    fn a_plan_says_what_comes_along_besides_retention() {
+        let configured = |policy: &str, bytes: &str| {
+            let configs = [("cleanup.policy", policy), ("max.message.bytes", bytes)];
+            plan(settings_of(1, &configs.map(|(name, value)| (name.into(), value.into())).into()))
+                .configured()
+        };
+        assert!(configured("delete", "1048588").is_empty());
+        let both = configured("compact", "3000000").join(" and ");
+        assert!(both.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("), "{both}");
     }
 
     #[test]

@@ -175,7 +175,9 @@ pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
     let what = |of: &TopicPlan| match &of.state {
         State::New => {
             let made = format!("stream {} is made {}", of.stream, retention::options(&of.settings));
-            ("new", made.trim_end().to_owned())
+            let configured = of.configured().join(" and ");
+            let with = if configured.is_empty() { "" } else { ", with " };
+            ("new", format!("{}{with}{configured}", made.trim_end()))
         }
         State::Empty => ("empty", format!("goes into the empty stream {}", of.stream)),
         State::Begun => ("begun", format!("goes on in stream {}", of.stream)),

@@ -100,10 +100,12 @@ fn rename(text: &str) -> Result<(String, StreamName), String> {
 pub async fn run(Command::Kafka(args): Command) -> Outcome {
     let signals = Signals::listen()?;
     let mut import = None;
+    let mut report = Report::new(args.json, args.until_caught_up);
     let outcome = tokio::select! {
-        outcome = Box::pin(copy(args, &mut import)) => outcome,
-        exit = signals.wait() => {
-            eprintln!("meridian: the import has ended; run the same again to go on: nothing is stored twice");
+        outcome = Box::pin(copy(args, &mut import, &mut report)) => outcome,
+        signal = signals.wait() => {
+            let (said, exit) = report.stopped(signal);
+            eprintln!("meridian: {said}");
             Ok(exit)
         }
     };
@@ -114,7 +116,7 @@ pub async fn run(Command::Kafka(args): Command) -> Outcome {
 }
 
 /// The import is left in `begun`, to be ended whatever ends this.
-async fn copy(args: Args, begun: &mut Option<Import>) -> Outcome {
+async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Outcome {
     let settings = Settings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())?;
     let client = args.target.region(args.timeout)?;
     let choice = Choice {
@@ -133,7 +135,6 @@ async fn copy(args: Args, begun: &mut Option<Import>) -> Outcome {
         return report::plan(&plan, args.json);
     }
     let import = begun.insert(Import::begin(plan).await?);
-    let mut report = Report::new(args.json, args.until_caught_up);
     loop {
         let next = import.next().await;
         import.remarks().iter().for_each(|remark| eprintln!("meridian: {remark}"));

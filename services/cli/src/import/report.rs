@@ -58,7 +58,20 @@ impl Report {
             news(None, last).into_iter().take(last.groups.len()).try_for_each(output::line)?;
             output::line(format_args!("caught up: {}{}", totals(last), but(last)))?;
         }
-        Ok(if last.left_out.is_empty() { Exit::Ok } else { Exit::NotSo })
+        Ok(exit(last))
+    }
+
+    /// What is said when a signal ends the import, and how it ends. After the word that Kafka is drained, that is what was asked for.
+    pub fn stopped(&self, signal: Exit) -> (String, Exit) {
+        let is_done =
+            |last: &&Progress| last.phase == Phase::Drained && self.trouble.is_none() && !self.ends_by_itself;
+        match self.before.as_ref().filter(is_done) {
+            Some(last) => (format!("the import has ended, and Kafka was drained{}", but(last)), exit(last)),
+            None => (
+                "the import has ended; run the same again to go on: nothing is stored twice".to_owned(),
+                signal,
+            ),
+        }
     }
 
     /// Now and then, unless there is nothing to copy.
@@ -76,6 +89,11 @@ impl Report {
         eprintln!("{}{rate}", totals(now));
         self.said = Some((Instant::now(), copied));
     }
+}
+
+/// Of an import that has done its work.
+fn exit(last: &Progress) -> Exit {
+    if last.left_out.is_empty() { Exit::Ok } else { Exit::NotSo }
 }
 
 fn sum(progress: &Progress, of: fn(&TopicRow) -> u64) -> u64 {
@@ -209,4 +227,29 @@ pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
     }
     let message = "not all can be copied, and nothing would be; leave topics out with --exclude".to_owned();
     if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::NotSo, message }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_is_no_failure_while_kafka_is_drained() {
+        let after = |phase, left_out: &[&str]| {
+            let left_out = left_out.iter().map(|topic| (*topic).to_owned()).collect();
+            let last =
+                Progress { phase, has_caught_up: true, topics: Vec::new(), groups: Vec::new(), left_out };
+            Report { before: Some(last), ..Report::new(false, false) }
+        };
+        let ends = |report: Report| {
+            let (said, exit) = report.stopped(Exit::Interrupted);
+            (exit, said.contains("again"))
+        };
+        assert_eq!(ends(after(Phase::Drained, &[])), (Exit::Ok, false));
+        assert_eq!(ends(after(Phase::Drained, &["late"])), (Exit::NotSo, false));
+        let away = Report { trouble: Some("Kafka is away".to_owned()), ..after(Phase::Drained, &[]) };
+        for report in [Report::new(false, false), after(Phase::PublishersCanSwitch, &[]), away] {
+            assert_eq!(ends(report), (Exit::Interrupted, true));
+        }
+    }
 }

@@ -1,0 +1,202 @@
+//! Days and months of the calendar, in UTC, from 1970 to 9999. No time is too late for them: what is beyond is of the last day.
+
+use std::fmt;
+use std::str::FromStr;
+
+use meridian_types::Timestamp;
+
+const DAY_MS: u64 = 86_400_000;
+const FIRST_YEAR: u32 = 1970;
+
+/// A day in UTC, written `2026-03-31`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Day {
+    month: Month,
+    index: u8,
+}
+
+/// A month in UTC, written `2026-03`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Month(u32);
+
+/// Text that names no day, or no month.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DateError {
+    /// It is no month.
+    #[error("{0:?} is no month; write year and month, from 1970 on, as 2026-03")]
+    Month(String),
+    /// It is no day.
+    #[error("{0:?} is no day; write year, month and day, from 1970 on, as 2026-03-31")]
+    Day(String),
+    /// Its month is shorter.
+    #[error("there is no day {day} in {month}, which has {} days", month.length())]
+    NoSuchDay {
+        /// The month.
+        month: Month,
+        /// The day that it lacks.
+        day: u32,
+    },
+}
+
+impl Month {
+    /// January 1970.
+    pub const FIRST: Self = Self(0);
+    /// December 9999.
+    pub const LAST: Self = Self((9999 - FIRST_YEAR) * 12 + 11);
+
+    /// The month that a time is in.
+    pub fn of(time: Timestamp) -> Self {
+        Day::of(time).month
+    }
+
+    /// When it begins.
+    pub fn start(self) -> Timestamp {
+        Timestamp(self.days_before() * DAY_MS)
+    }
+
+    /// When the next one begins.
+    pub fn end(self) -> Timestamp {
+        self.next().start()
+    }
+
+    /// The month after it.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+
+    /// The month before it; of the first, itself.
+    #[must_use]
+    pub fn previous(self) -> Self {
+        Self(self.0.saturating_sub(1))
+    }
+
+    /// How many days it has.
+    pub fn length(self) -> usize {
+        (self.next().days_before() - self.days_before()) as usize
+    }
+
+    /// Its days, in order.
+    pub fn days(self) -> impl DoubleEndedIterator<Item = Day> + Clone {
+        (0..self.length() as u8).map(move |index| Day { month: self, index })
+    }
+
+    /// Its first day.
+    pub fn first_day(self) -> Day {
+        Day { month: self, index: 0 }
+    }
+
+    /// Its last day.
+    pub fn last_day(self) -> Day {
+        Day { month: self, index: self.length() as u8 - 1 }
+    }
+
+    /// Days from 1970 to its beginning. Years are counted from March, so that a leap day is the last of its year.
+    fn days_before(self) -> u64 {
+        let months = u64::from(self.0) + u64::from(FIRST_YEAR) * 12 - 2;
+        let (year, month) = (months / 12, months % 12);
+        year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 - 719_468
+    }
+}
+
+impl Day {
+    /// The day that a time is in.
+    pub fn of(time: Timestamp) -> Self {
+        let days = (time.0 / DAY_MS).min(Month::LAST.next().days_before() - 1);
+        // 400 years have 4,800 months and 146,097 days, so this is off by a month at most.
+        let mut month = Month((days * 4_800 / 146_097) as u32 + 1);
+        while month.days_before() > days {
+            month = month.previous();
+        }
+        Self { month, index: (days - month.days_before()) as u8 }
+    }
+
+    /// When it begins.
+    pub fn start(self) -> Timestamp {
+        Timestamp(self.month.start().0 + u64::from(self.index) * DAY_MS)
+    }
+
+    /// When the next one begins.
+    pub fn end(self) -> Timestamp {
+        Timestamp(self.start().0 + DAY_MS)
+    }
+
+    /// The day after it.
+    #[must_use]
+    pub fn next(self) -> Self {
+        if self == self.month.last_day() {
+            self.month.next().first_day()
+        } else {
+            Self { index: self.index + 1, ..self }
+        }
+    }
+
+    /// The day before it; of the first, itself.
+    #[must_use]
+    pub fn previous(self) -> Self {
+        Self::of(Timestamp(self.start().0.saturating_sub(1)))
+    }
+
+    /// Its month.
+    pub fn month(self) -> Month {
+        self.month
+    }
+
+    /// Which day of its month it is, from 0.
+    pub fn index(self) -> usize {
+        usize::from(self.index)
+    }
+}
+
+/// A number of exactly so many digits.
+fn digits(text: &str, count: usize) -> Option<u32> {
+    (text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok())?
+}
+
+impl FromStr for Month {
+    type Err = DateError;
+
+    fn from_str(text: &str) -> Result<Self, DateError> {
+        let month = text.split_once('-').and_then(|(year, month)| {
+            let (year, month) = (digits(year, 4)?.checked_sub(FIRST_YEAR)?, digits(month, 2)?);
+            (1..=12).contains(&month).then(|| Self(year * 12 + month - 1))
+        });
+        month.ok_or_else(|| DateError::Month(text.to_owned()))
+    }
+}
+
+impl FromStr for Day {
+    type Err = DateError;
+
+    fn from_str(text: &str) -> Result<Self, DateError> {
+        let parts =
+            text.rsplit_once('-').and_then(|(month, day)| Some((month.parse().ok()?, digits(day, 2)?)));
+        let (month, day): (Month, u32) = parts.ok_or_else(|| DateError::Day(text.to_owned()))?;
+        let found = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
+        found.ok_or(DateError::NoSuchDay { month, day })
+    }
+}
+
+impl fmt::Display for Month {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:02}", FIRST_YEAR + self.0 / 12, self.0 % 12 + 1)
+    }
+}
+
+impl fmt::Display for Day {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:02}", self.month, self.index + 1)
+    }
+}
+
+impl fmt::Debug for Month {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Debug for Day {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,95 @@
+//! The currencies of ISO 4217, and how amounts are written in them.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::exact::{AmountError, Exact, PLACES, parse_amount};
+use crate::money::Amount;
+
+/// By their decimals. None is ever taken out or moved: old invoices are in them.
+const CODES: [(u32, &str); 4] = [
+    (
+        2,
+        "USD EUR GBP AED AFN ALL AMD ANG AOA ARS AUD AWG AZN BAM BBD BDT BGN BMD BND BOB BOV BRL BSD BTN BWP BYN BZD CAD \
+         CDF CHE CHF CHW CNY COP COU CRC CUP CVE CZK DKK DOP DZD EGP ERN ETB FJD FKP GEL GHS GIP GMD GTQ GYD HKD HNL HTG \
+         HUF IDR ILS INR IRR JMD KES KGS KHR KPW KYD KZT LAK LBP LKR LRD LSL MAD MDL MGA MKD MMK MNT MOP MRU MUR MVR MWK \
+         MXN MXV MYR MZN NAD NGN NIO NOK NPR NZD PAB PEN PGK PHP PKR PLN QAR RON RSD RUB SAR SBD SCR SDG SEK SGD SHP SLE \
+         SOS SRD SSP STN SVC SYP SZL THB TJS TMT TOP TRY TTD TWD TZS UAH USN UYU UZS VED VES WST XAD XCD XCG YER ZAR ZMW \
+         ZWG",
+    ),
+    (0, "JPY BIF CLP DJF GNF ISK KMF KRW PYG RWF UGX UYI VND VUV XAF XOF XPF"),
+    (3, "BHD IQD JOD KWD LYD OMR TND"),
+    (4, "CLF UYW"),
+];
+
+/// A currency, with its minor unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Currency {
+    code: &'static str,
+    decimals: u32,
+}
+
+/// Text that names no currency.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is no currency; write its code of ISO 4217, as \"USD\", \"EUR\" or \"JPY\"")]
+pub struct CurrencyError(String);
+
+impl Currency {
+    /// Its three letters.
+    pub fn code(self) -> &'static str {
+        self.code
+    }
+
+    /// How many decimals an amount has.
+    pub fn decimals(self) -> u32 {
+        self.decimals
+    }
+
+    /// With all its decimals, as `-1200.50`.
+    pub fn write(self, amount: Amount) -> String {
+        let (size, one) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
+        let sign = if amount.0 < 0 { "-" } else { "" };
+        match self.decimals as usize {
+            0 => format!("{sign}{size}"),
+            width => format!("{sign}{}.{:0width$}", size / one, size % one),
+        }
+    }
+
+    /// The inverse of [`Currency::write`]. What is finer than the minor unit is refused, not rounded.
+    pub fn read(self, text: &str) -> Result<Amount, AmountError> {
+        let number = parse_amount(text)?.normalize();
+        let Self { code: currency, decimals } = self;
+        match decimals.checked_sub(number.scale()) {
+            Some(missing) => Ok(Amount(number.mantissa() * 10i128.pow(missing))),
+            None => Err(AmountError::Unpayable { text: text.to_owned(), currency, decimals }),
+        }
+    }
+
+    /// Whether it is small enough to be read again.
+    pub fn holds(self, amount: Amount) -> bool {
+        amount.0.unsigned_abs() < 10u128.pow(PLACES + self.decimals)
+    }
+
+    /// What is to be paid for it, unless that is too large.
+    pub(crate) fn round(self, exact: Exact) -> Option<Amount> {
+        exact.rounded(self.decimals).map(Amount).filter(|amount| self.holds(*amount))
+    }
+}
+
+impl FromStr for Currency {
+    type Err = CurrencyError;
+
+    /// In capitals or not: Stripe writes them small.
+    fn from_str(text: &str) -> Result<Self, CurrencyError> {
+        let mut all = CODES
+            .iter()
+            .flat_map(|&(decimals, codes)| codes.split(' ').map(move |code| Self { code, decimals }));
+        all.find(|one| one.code.eq_ignore_ascii_case(text)).ok_or_else(|| CurrencyError(text.to_owned()))
+    }
+}
+
+impl fmt::Display for Currency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.code)
+    }
+}

@@ -1,0 +1,171 @@
+//! Numbers that lose nothing: decimals as they are written, and products that need more than 128 bits on their way.
+
+use std::fmt;
+use std::str::FromStr;
+
+use rust_decimal::Decimal;
+
+/// How many decimals a number may have, and how many digits before them.
+pub(crate) const PLACES: u32 = 18;
+const ONE: u128 = 10u128.pow(PLACES);
+
+/// Text that is no amount.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AmountError {
+    /// It is no number.
+    #[error("{0:?} is no number; write digits with a point and nothing else, as 1200.50")]
+    NoNumber(String),
+    /// It is too large.
+    #[error("{0} is too large; a number has at most 18 digits before the point")]
+    TooLarge(String),
+    /// It has too many digits.
+    #[error("{0} has too many digits; a number has at most 18 after the point, and 28 in all")]
+    TooFine(String),
+    /// It is below 0.
+    #[error("{0} is below 0; what is given back is a credit")]
+    Negative(String),
+    /// It cannot be paid.
+    #[error("{text} cannot be paid in {currency}, which has {decimals} decimals; round it")]
+    Unpayable {
+        /// As it was written.
+        text: String,
+        /// The currency's code.
+        currency: &'static str,
+        /// How many decimals that has.
+        decimals: u32,
+    },
+}
+
+/// Reads `12`, `-0.50` or `4e-7` exactly, with the decimals that it has.
+pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
+    let text = text.trim();
+    let no_number = || AmountError::NoNumber(text.to_owned());
+    let (base, exponent) = match text.split_once(['e', 'E']) {
+        Some((base, exponent)) => (base, exponent.parse::<i16>().map_err(|_| no_number())?),
+        None => (text, 0),
+    };
+    let unsigned = base.strip_prefix(['-', '+']).unwrap_or(base);
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let mut digits = [whole, fraction].concat();
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(no_number());
+    }
+    let mut scale = fraction.len() as i64 - i64::from(exponent);
+    while scale > i64::from(PLACES) && digits.ends_with('0') {
+        digits.pop();
+        scale -= 1;
+    }
+    let digits = digits.trim_start_matches('0');
+    if digits.is_empty() {
+        return Ok(Decimal::new(0, scale.clamp(0, PLACES.into()) as u32));
+    }
+    if digits.len() as i64 - scale > i64::from(PLACES) {
+        return Err(AmountError::TooLarge(text.to_owned()));
+    }
+    let too_fine = || AmountError::TooFine(text.to_owned());
+    if scale > i64::from(PLACES) || digits.len() > 28 {
+        return Err(too_fine());
+    }
+    let size = digits.parse::<i128>().map_err(|_| too_fine())? * 10i128.pow((-scale).max(0) as u32);
+    let signed = if base.starts_with('-') { -size } else { size };
+    Decimal::try_from_i128_with_scale(signed, scale.max(0) as u32).map_err(|_| too_fine())
+}
+
+/// A number of a card, from 0 on, in steps of 10⁻¹⁸.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fine(pub(crate) u128);
+
+impl Fine {
+    pub(crate) const ZERO: Self = Self(0);
+
+    /// So many units of `size` each, rounded down. More than can be counted is never reached.
+    pub(crate) fn times(self, size: u128) -> u128 {
+        scaled(self.0, size, ONE)
+    }
+}
+
+impl FromStr for Fine {
+    type Err = AmountError;
+
+    fn from_str(text: &str) -> Result<Self, AmountError> {
+        let number = parse_amount(text)?;
+        let size = u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
+        Ok(Self(size * 10u128.pow(PLACES - number.scale())))
+    }
+}
+
+impl fmt::Display for Fine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&decimal(self.0 / ONE, self.0 % ONE, PLACES))
+    }
+}
+
+/// `whole.fraction`, without zeros at its end.
+pub(crate) fn decimal(whole: u128, fraction: u128, places: u32) -> String {
+    let text = format!("{whole}.{fraction:0width$}", width = places as usize);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+/// `number × by / of`, rounded down, and at most the largest number. 0 where `of` is.
+pub fn scaled(number: u128, by: u128, of: u128) -> u128 {
+    if of == 0 { 0 } else { mul_div(number, by, of).map_or(u128::MAX, |(quotient, _)| quotient) }
+}
+
+/// The quotient and the remainder of `a × b / divisor`, if the quotient fits.
+pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
+    let (low, high) = a.carrying_mul(b, 0);
+    if high >= divisor {
+        return None;
+    }
+    if high == 0 {
+        return Some((low / divisor, low % divisor));
+    }
+    let (mut quotient, mut remainder) = (0, high);
+    for bit in (0..u128::BITS).rev() {
+        let carried = remainder >> 127 == 1;
+        remainder = (remainder << 1) | ((low >> bit) & 1);
+        if carried || remainder >= divisor {
+            remainder = remainder.wrapping_sub(divisor);
+            quotient |= 1 << bit;
+        }
+    }
+    Some((quotient, remainder))
+}
+
+/// A sum of money before it is rounded: `fine + remainder / divisor` steps of 10⁻¹⁸.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Exact {
+    /// `None`: it has become too large.
+    fine: Option<u128>,
+    remainder: u128,
+    divisor: u128,
+}
+
+impl Exact {
+    /// Nothing yet, of prices that are for `divisor` each.
+    pub(crate) fn per(divisor: u128) -> Self {
+        Self { fine: Some(0), remainder: 0, divisor }
+    }
+
+    /// Adds `price × count / divisor`.
+    pub(crate) fn add_part(&mut self, price: Fine, count: u128) {
+        self.fine = self.fine.zip(mul_div(price.0, count, self.divisor)).and_then(|(fine, (more, rest))| {
+            let remainder = self.remainder + rest;
+            self.remainder = remainder % self.divisor;
+            fine.checked_add(more)?.checked_add(remainder / self.divisor)
+        });
+    }
+
+    /// Adds `price × times`.
+    pub(crate) fn add_whole(&mut self, price: Fine, times: u128) {
+        self.fine = self.fine.and_then(|fine| fine.checked_add(price.0.checked_mul(times)?));
+    }
+
+    /// In steps of 10^-`decimals`, half to even: the one place where money is rounded.
+    pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
+        let (fine, step) = (self.fine?, 10u128.pow(PLACES - decimals));
+        let (steps, rest) = (fine / step, fine % step);
+        let up = rest > step / 2 || (rest == step / 2 && (self.remainder > 0 || steps % 2 == 1));
+        i128::try_from(steps + u128::from(up)).ok()
+    }
+}

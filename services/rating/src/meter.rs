@@ -1,0 +1,97 @@
+//! What is metered, and in which unit it is counted.
+
+use std::fmt;
+use std::str::FromStr;
+
+use meridian_types::listed;
+
+/// Usage in its meter's own unit: bytes, byte-seconds, stream-seconds or requests.
+pub type Counted = u128;
+
+/// A kind of usage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Meter {
+    /// Bytes that were published and committed.
+    Ingress,
+    /// Bytes that were sent to readers.
+    Egress,
+    /// Bytes that a region fetched of another.
+    Transfer,
+    /// Bytes that a region keeps, times seconds.
+    Storage,
+    /// Streams that a region has, times seconds.
+    Streams,
+    /// Requests.
+    Requests,
+}
+
+/// Text that names no meter.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is no meter; there are {all}", all = listed(Meter::ALL))]
+pub struct MeterError(String);
+
+impl Meter {
+    /// All, in the order in which they are shown. `meter as usize` is its place here.
+    pub const ALL: [Self; 6] =
+        [Self::Ingress, Self::Egress, Self::Transfer, Self::Storage, Self::Streams, Self::Requests];
+
+    /// Its name in files, commands and the interface.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+            Self::Transfer => "transfer",
+            Self::Storage => "storage",
+            Self::Streams => "streams",
+            Self::Requests => "requests",
+        }
+    }
+
+    /// What it is counted in.
+    pub const fn unit(self) -> &'static str {
+        match self {
+            Self::Ingress | Self::Egress | Self::Transfer => "bytes",
+            Self::Storage => "byte-seconds",
+            Self::Streams => "stream-seconds",
+            Self::Requests => "requests",
+        }
+    }
+
+    /// Rounded for people: `1.5 GiB`, `12.0 MiB-hours`, `0.5 stream-hours`, `1200` (requests).
+    pub fn human(self, counted: Counted) -> String {
+        match self {
+            Self::Ingress | Self::Egress | Self::Transfer => bytes(counted),
+            Self::Storage => format!("{}-hours", bytes(counted.div_ceil(3_600))),
+            Self::Streams if (1..180).contains(&counted) => "<0.1 stream-hours".to_owned(),
+            Self::Streams => format!("{} stream-hours", tenths(counted, 3_600)),
+            Self::Requests => counted.to_string(),
+        }
+    }
+}
+
+fn bytes(count: Counted) -> String {
+    const NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match (1..=NAMES.len()).rev().find(|power| count >> (10 * power) > 0) {
+        Some(power) => format!("{} {}", tenths(count, 1 << (10 * power)), NAMES[power - 1]),
+        None => format!("{count} B"),
+    }
+}
+
+fn tenths(count: Counted, unit: Counted) -> String {
+    let tenths = count / unit * 10 + (count % unit * 10 + unit / 2) / unit;
+    format!("{}.{}", tenths / 10, tenths % 10)
+}
+
+impl fmt::Display for Meter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl FromStr for Meter {
+    type Err = MeterError;
+
+    fn from_str(text: &str) -> Result<Self, MeterError> {
+        Self::ALL.into_iter().find(|meter| meter.as_str() == text).ok_or_else(|| MeterError(text.to_owned()))
+    }
+}

@@ -1,0 +1,78 @@
+//! Money that can be paid, and how it is split so that no cent is lost or made.
+
+use std::cmp::Reverse;
+use std::iter::Sum;
+use std::ops::{Add, AddAssign, Neg, Sub};
+
+use crate::exact::mul_div;
+
+/// So many minor units of a currency, as cents. Those that are read or rated are so far below the largest that sums never reach it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Amount(pub i128);
+
+impl Amount {
+    /// Nothing.
+    pub const ZERO: Self = Self(0);
+
+    /// What it weighs in a [`split`]: nothing where it is below 0.
+    pub fn weight(self) -> u128 {
+        self.0.max(0).unsigned_abs()
+    }
+}
+
+/// Parts of `whole` in the proportion of `weights`, which sum to it: each gets its share rounded towards 0, and what is left goes to the
+/// largest remainders, the earlier first. Where all weigh nothing they weigh the same.
+pub fn split(whole: Amount, weights: &[u128]) -> Vec<Amount> {
+    let sum_at = |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
+    let (shift, sum) = sum_at(0).map_or_else(|| (64, sum_at(64).unwrap_or(u128::MAX)), |sum| (0, sum));
+    let size = whole.0.unsigned_abs();
+    let share = |weight: &u128| match sum {
+        0 => mul_div(size, 1, weights.len() as u128),
+        _ => mul_div(size, weight >> shift, sum),
+    };
+    let mut parts: Vec<(u128, u128)> =
+        weights.iter().map(|weight| share(weight).unwrap_or_default()).collect();
+    let left = size - parts.iter().map(|(part, _)| part).sum::<u128>();
+    let mut order: Vec<usize> = (0..parts.len()).collect();
+    order.sort_by_key(|&at| Reverse(parts[at].1));
+    for at in order.into_iter().take(left as usize) {
+        parts[at].0 += 1;
+    }
+    parts.into_iter().map(|(part, _)| Amount((part as i128).wrapping_mul(whole.0.signum()))).collect()
+}
+
+impl Add for Amount {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(self.0.saturating_add(other.0))
+    }
+}
+
+impl AddAssign for Amount {
+    fn add_assign(&mut self, other: Self) {
+        *self = *self + other;
+    }
+}
+
+impl Sub for Amount {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self(self.0.saturating_sub(other.0))
+    }
+}
+
+impl Neg for Amount {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        Self(self.0.saturating_neg())
+    }
+}
+
+impl Sum for Amount {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::ZERO, Add::add)
+    }
+}

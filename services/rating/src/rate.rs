@@ -1,0 +1,238 @@
+//! What a month costs: its usage by the card's prices, then the minimum, a commitment that ends, and credits.
+
+use std::collections::BTreeMap;
+
+use crate::calendar::{Day, Month};
+use crate::card::{Card, Prices, is_named};
+use crate::currency::Currency;
+use crate::exact::Exact;
+use crate::meter::{Counted, Meter};
+use crate::money::Amount;
+use crate::price::Stretch;
+use crate::unit::Unit;
+
+type ByDay = [Counted; 31];
+
+/// What one organisation has used in a month, by meter, region and day.
+#[derive(Clone, Debug)]
+pub struct MonthUsage<'a> {
+    month: Month,
+    /// In the order of [`Meter::ALL`].
+    meters: [BTreeMap<&'a str, ByDay>; Meter::ALL.len()],
+}
+
+impl<'a> MonthUsage<'a> {
+    /// Nothing yet.
+    pub fn new(month: Month) -> Self {
+        Self { month, meters: Default::default() }
+    }
+
+    /// Adds to a day. One of another month is left out.
+    pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, counted: Counted) {
+        if counted > 0 && day.month() == self.month {
+            let sum = &mut self.meters[meter as usize].entry(region).or_default()[day.index()];
+            *sum = sum.saturating_add(counted);
+        }
+    }
+}
+
+/// What a charge is for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Item {
+    /// Of a region that has a price of its own, or of all others.
+    Usage(Meter, Option<String>),
+    /// What is missing to the month's minimum.
+    Minimum,
+    /// What is missing to the commitment of that name.
+    Commitment(String),
+    /// What is taken of the credit of that name.
+    Credit(String),
+}
+
+/// What becomes a line of an invoice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Charge {
+    /// What it is for.
+    pub item: Item,
+    /// The first day that it is for.
+    pub first: Day,
+    /// The last.
+    pub last: Day,
+    /// Of usage: how much, and the unit of its price.
+    pub used: Option<(Counted, Unit)>,
+    /// Rounded. Below 0 for a credit.
+    pub amount: Amount,
+    /// How it comes about.
+    pub steps: Vec<String>,
+}
+
+/// What an organisation's earlier months mean for the next.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Carried {
+    /// Usage and minimums, which count towards commitments.
+    spent: BTreeMap<(Currency, Month), Amount>,
+    /// What is taken of credits, by their names.
+    taken: BTreeMap<(Currency, String), Amount>,
+}
+
+/// Which of a card's terms hold for a month.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Terms {
+    /// All.
+    All,
+    /// No minimum, and no commitment.
+    UsageOnly,
+}
+
+/// Why a month cannot be rated.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RateError {
+    /// No period has a day with usage.
+    #[error(
+        "there is {meter} on {day}, and no period has that day; add one, without prices if it is to be free"
+    )]
+    Uncovered {
+        /// The first meter that has some.
+        meter: Meter,
+        /// Its first such day.
+        day: Day,
+    },
+    /// An amount cannot be written.
+    #[error("{0} comes to more than 18 digits; see whether prices and units are as they are meant")]
+    TooLarge(Month),
+}
+
+impl Card {
+    /// The charges of a month. An organisation's months are rated in order, with the same `carried`, which an error leaves as it was.
+    pub fn rate(
+        &self,
+        usage: &MonthUsage,
+        terms: Terms,
+        carried: &mut Carried,
+    ) -> Result<Vec<Charge>, RateError> {
+        let (month, currency) = (usage.month, self.currency);
+        let mut charges = Vec::new();
+        for meter in Meter::ALL {
+            self.rate_meter(meter, usage, &mut charges)?;
+        }
+        let total = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
+        let (first, last) = (month.first_day(), month.last_day());
+        let of_month =
+            |item, amount, step| Charge { item, first, last, used: None, amount, steps: vec![step] };
+        let write = |amount| currency.write(amount);
+
+        let used = total(&charges);
+        let minimum = if terms == Terms::All { self.minimum(month)? } else { Amount::ZERO };
+        if used < minimum {
+            let step = format!("minimum of {}, less {} for usage", write(minimum), write(used));
+            charges.push(of_month(Item::Minimum, minimum - used, step));
+        }
+        let spent = used.max(minimum);
+
+        if let Some(ending) = self.commitments.iter().find(|one| one.until == last && terms == Terms::All) {
+            let before = carried.spent.range((currency, ending.from.month())..(currency, month));
+            let all = spent + before.map(|(_, spent)| *spent).sum();
+            if all < ending.amount {
+                let step = format!(
+                    "{} committed since {}, less {} spent",
+                    write(ending.amount),
+                    ending.from,
+                    write(all)
+                );
+                charges.push(of_month(Item::Commitment(ending.name.clone()), ending.amount - all, step));
+            }
+        }
+        let mut owed = total(&charges);
+        if !currency.holds(owed) {
+            return Err(RateError::TooLarge(month));
+        }
+
+        carried.spent.insert((currency, month), spent);
+        for credit in self.credits.iter().filter(|one| one.from <= last && first <= one.until) {
+            let taken = carried.taken.entry((currency, credit.name.clone())).or_default();
+            let take = owed.min(credit.amount - *taken);
+            if take > Amount::ZERO {
+                *taken += take;
+                owed = owed - take;
+                let step = format!("of {}; {} is left", write(credit.amount), write(credit.amount - *taken));
+                charges.push(of_month(Item::Credit(credit.name.clone()), -take, step));
+            }
+        }
+        Ok(charges)
+    }
+
+    fn minimum(&self, month: Month) -> Result<Amount, RateError> {
+        let mut minimum = Exact::per(month.length() as u128);
+        month
+            .days()
+            .filter_map(|day| self.period(day))
+            .for_each(|period| minimum.add_part(period.minimum, 1));
+        self.currency.round(minimum).ok_or(RateError::TooLarge(month))
+    }
+
+    /// Days that follow each other with the same prices of a meter are one line, also where another period begins among them.
+    fn runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&Prices>)> {
+        let mut runs: Vec<(Day, Day, Option<&Prices>)> = Vec::new();
+        let mut first = month.first_day();
+        while first.month() == month {
+            let period = self.period(first);
+            let last = period.map_or(first, |period| period.until.min(month.last_day()));
+            let prices = period.map(|period| &period.prices[meter as usize]);
+            match runs.last_mut() {
+                Some(run) if run.2 == prices && prices.is_some() => run.1 = last,
+                _ => runs.push((first, last, prices)),
+            }
+            first = last.next();
+        }
+        runs
+    }
+
+    fn rate_meter(
+        &self,
+        meter: Meter,
+        usage: &MonthUsage,
+        charges: &mut Vec<Charge>,
+    ) -> Result<(), RateError> {
+        let (month, regions) = (usage.month, &usage.meters[meter as usize]);
+        if regions.is_empty() {
+            return Ok(());
+        }
+        for (first, last, prices) in self.runs(meter, month) {
+            let Some(prices) = prices else {
+                if regions.values().any(|days| days[first.index()] > 0) {
+                    return Err(RateError::Uncovered { meter, day: first });
+                }
+                continue;
+            };
+            let mut stretches: BTreeMap<Option<&str>, Stretch> = BTreeMap::new();
+            for (&region, days) in regions {
+                let own = is_named(prices, region);
+                let sum =
+                    stretches.entry(own.then_some(region)).or_insert(Stretch { from: 0, to: 0, all: 0 });
+                let add = |sum: Counted, days: &[Counted]| {
+                    days.iter()
+                        .try_fold(sum, |sum, day| sum.checked_add(*day))
+                        .ok_or(RateError::TooLarge(month))
+                };
+                *sum = Stretch {
+                    from: add(sum.from, &days[..first.index()])?,
+                    to: add(sum.to, &days[..=last.index()])?,
+                    all: add(sum.all, days)?,
+                };
+            }
+            for (region, stretch) in stretches.into_iter().filter(|(_, stretch)| stretch.from < stretch.to) {
+                let region = region.map(str::to_owned);
+                let (unit, amount, steps) = match prices.get(&region) {
+                    None => (Unit::usual(meter), Amount::ZERO, vec!["no price".to_owned()]),
+                    Some(price) => {
+                        let (cost, steps) = price.cost(stretch, month);
+                        (price.unit, self.currency.round(cost).ok_or(RateError::TooLarge(month))?, steps)
+                    }
+                };
+                let used = Some((stretch.to - stretch.from, unit));
+                charges.push(Charge { item: Item::Usage(meter, region), first, last, used, amount, steps });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! A table of a TOML file, read key by key. Numbers stay the text that was written, and every error has its line.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use meridian_types::listed;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use crate::card::CardError;
+
+pub(crate) struct Section<'a> {
+    text: &'a str,
+    table: &'a DeTable<'a>,
+    /// Where it begins in the text.
+    at: usize,
+    /// As "a price".
+    what: &'static str,
+}
+
+pub(crate) fn error_at(text: &str, at: usize, message: impl Into<String>) -> CardError {
+    let breaks = text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+    CardError { line: Some(breaks + 1), message: message.into() }
+}
+
+impl<'a> Section<'a> {
+    /// Refuses other keys than `keys`.
+    pub(crate) fn new(
+        text: &'a str,
+        table: &'a DeTable<'a>,
+        at: usize,
+        what: &'static str,
+        keys: &[&str],
+    ) -> Result<Self, CardError> {
+        let unknown = table.keys().filter(|key| !keys.contains(&&**key.get_ref()));
+        if let Some(key) = unknown.min_by_key(|key| key.span().start) {
+            let name: &str = key.get_ref();
+            let near =
+                keys.iter().find(|known| strsim::damerau_levenshtein(known, &name.to_lowercase()) <= 1);
+            let remedy = match near {
+                Some(near) => format!("did you mean `{near}`?"),
+                None => format!("it has {}", listed(keys.iter().map(|known| format!("`{known}`")))),
+            };
+            return Err(error_at(text, key.span().start, format!("{what} has no key {name:?}; {remedy}")));
+        }
+        Ok(Self { text, table, at, what })
+    }
+
+    fn value(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
+        self.table.get(key)
+    }
+
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.value(key).is_some()
+    }
+
+    /// At the key's line, or at the section's where it has no such key.
+    pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> CardError {
+        error_at(self.text, self.value(key).map_or(self.at, |value| value.span().start), message)
+    }
+
+    /// A value, quoted or not.
+    pub(crate) fn get<T: FromStr<Err: Display>>(&self, key: &str) -> Result<Option<T>, CardError> {
+        let text = match self.value(key).map(Spanned::get_ref) {
+            None => return Ok(None),
+            Some(DeValue::String(text)) => text.to_string(),
+            Some(DeValue::Integer(number)) => number.to_string(),
+            Some(DeValue::Float(number)) => number.to_string(),
+            Some(DeValue::Datetime(day)) => day.to_string(),
+            Some(DeValue::Boolean(_) | DeValue::Array(_) | DeValue::Table(_)) => {
+                return Err(self.error(key, format!("`{key}` of {} is one number, day or text", self.what)));
+            }
+        };
+        text.parse().map(Some).map_err(|error| self.error(key, format!("`{key}`: {error}")))
+    }
+
+    /// A value that must be there.
+    pub(crate) fn need<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
+        let missing =
+            || self.error(key, format!("{} needs `{key}`; add it, as `{key} = {example}`", self.what));
+        self.get(key)?.ok_or_else(missing)
+    }
+
+    /// The tables under a key: a list of them, or one alone.
+    pub(crate) fn list(&self, key: &str, what: &'static str, keys: &[&str]) -> Result<Vec<Self>, CardError> {
+        let section = |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
+            DeValue::Table(table) => Self::new(self.text, table, value.span().start, what, keys),
+            _ => {
+                Err(self.error(key, format!("`{key}` is a list of tables, each with keys as `{}`", keys[0])))
+            }
+        };
+        match self.value(key) {
+            None => Ok(Vec::new()),
+            Some(value) => match value.get_ref() {
+                DeValue::Array(all) => all.iter().map(section).collect(),
+                _ => Ok(vec![section(value)?]),
+            },
+        }
+    }
+}

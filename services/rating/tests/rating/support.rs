@@ -1,0 +1,50 @@
+//! What the tests share.
+
+use meridian_rating::{Amount, Card, Carried, Charge, Counted, Day, Meter, MonthUsage, RateError, Terms};
+
+pub const GIB: Counted = 1 << 30;
+
+/// Meter, region, day, and how much.
+pub type Use<'a> = (Meter, &'a str, &'a str, Counted);
+
+pub fn card(text: &str) -> Card {
+    Card::parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
+}
+
+/// A card in dollars from 2026 on with one price of requests, each of which is a unit.
+pub fn priced(price: &str) -> String {
+    format!(
+        "currency = \"USD\"\n[[period]]\nfrom = 2026-01-01\n[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\n{price}\n"
+    )
+}
+
+/// The cards of the manual.
+pub fn manual() -> Vec<&'static str> {
+    let page = include_str!("../../../../docs/rate-cards.md");
+    page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
+}
+
+pub fn rate_on(
+    card: &Card,
+    month: &str,
+    used: &[Use],
+    carried: &mut Carried,
+) -> Result<Vec<Charge>, RateError> {
+    let mut usage = MonthUsage::new(month.parse().unwrap());
+    for &(meter, region, day, counted) in used {
+        usage.add(meter, region, format!("{month}-{day}").parse::<Day>().unwrap(), counted);
+    }
+    card.rate(&usage, Terms::All, carried)
+}
+
+pub fn rate(card: &Card, month: &str, used: &[Use]) -> Vec<Charge> {
+    rate_on(card, month, used, &mut Carried::default()).unwrap()
+}
+
+pub fn amounts(charges: &[Charge]) -> Vec<i128> {
+    charges.iter().map(|charge| charge.amount.0).collect()
+}
+
+pub fn total(charges: &[Charge]) -> Amount {
+    charges.iter().map(|charge| charge.amount).sum()
+}

@@ -136,6 +136,27 @@ reasons! {
     /// The node takes no more for now.
     Overloaded = "OVERLOADED" => ResourceExhausted:
         "Send less at once, or raise the setting that the message names.",
+    /// A tenant or a principal is at one of its quotas. `quota`, `limit` and `excess` say which, and by how much.
+    QuotaExceeded = "QUOTA_EXCEEDED" => ResourceExhausted:
+        "Send it again after the time that the error names, use less, or have the quota raised with `meridian quota set`.",
+    /// A tenant has as many streams, partitions, stored or mirrored bytes as its quota allows. Waiting a moment does not help.
+    QuotaUsedUp = "QUOTA_USED_UP" => FailedPrecondition:
+        "Delete or trim what is not needed, or have the quota raised with `meridian quota set`.",
+    /// Usage is not metered.
+    NotMetered = "NOT_METERED" => FailedPrecondition:
+        "Begin with `meridian billing start`.",
+    /// No organisation, rate card, invoice or line of that name or number.
+    BillingNotFound = "BILLING_NOT_FOUND" => NotFound:
+        "Correct the name; the message says how to list those that there are.",
+    /// A rate card that cannot be read, has a gap or an overlap, or has no price for what is to be billed.
+    BadRateCard = "BAD_RATE_CARD" => InvalidArgument:
+        "Correct what the message names; `meridian rate-card check` tries a file.",
+    /// The change concerns a month that is billed.
+    MonthSealed = "MONTH_SEALED" => FailedPrecondition:
+        "Let new prices begin after that month. A sealed invoice is corrected by a credit note.",
+    /// The month is not over in all regions, or an earlier one is not billed yet.
+    MonthOpen = "MONTH_OPEN" => FailedPrecondition:
+        "Wait for what the message names, or seal the earlier month first.",
     /// The disk is at its reserve.
     DiskFull = "DISK_FULL" => ResourceExhausted:
         "Make the disk larger, or move shards to nodes with room. Publishing goes on by itself.",

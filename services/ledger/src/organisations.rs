@@ -1,0 +1,135 @@
+//! Organisations as they have been, and whose a tenant was on a day.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use meridian_rating::{Day, Month};
+use meridian_types::{TenantId, Timestamp};
+use meridian_wire::v1;
+
+use crate::sums::entry;
+
+/// An organisation, in all its versions.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OrganisationHistory {
+    newest: Arc<v1::Organisation>,
+    versions: Vec<(Timestamp, Arc<v1::Organisation>)>,
+    deleted_at: Option<Timestamp>,
+    tenants: BTreeSet<TenantId>,
+}
+
+impl OrganisationHistory {
+    /// As it is, or as it was last.
+    pub fn newest(&self) -> &Arc<v1::Organisation> {
+        &self.newest
+    }
+
+    /// Each version and since when it holds, the oldest first. There is at least one.
+    pub fn versions(&self) -> &[(Timestamp, Arc<v1::Organisation>)] {
+        &self.versions
+    }
+
+    /// When it was deleted, if it was.
+    pub fn deleted_at(&self) -> Option<Timestamp> {
+        self.deleted_at
+    }
+
+    /// Every tenant that it has ever had.
+    pub fn tenants(&self) -> &BTreeSet<TenantId> {
+        &self.tenants
+    }
+}
+
+/// A time in which an organisation had a tenant.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Tenure {
+    organisation: u64,
+    from: Timestamp,
+    until: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Organisations {
+    pub by_id: BTreeMap<u64, OrganisationHistory>,
+    /// The newest of each name.
+    pub by_name: BTreeMap<String, u64>,
+    /// In the order of the facts.
+    tenures: BTreeMap<TenantId, Vec<Tenure>>,
+    /// Who has sealed an invoice while days were its own, and those days as bits by [`Day::index`]. No day is in two.
+    billed: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
+}
+
+impl Organisations {
+    pub fn put(&mut self, at: Timestamp, organisation: v1::Organisation) {
+        let (id, organisation) = (organisation.id, Arc::new(organisation));
+        let tenants: BTreeSet<TenantId> =
+            organisation.tenants.iter().map(|tenant| TenantId(tenant.id)).collect();
+        self.release(at, id, &tenants);
+        for &tenant in &tenants {
+            let tenures = self.tenures.entry(tenant).or_default();
+            match tenures.last_mut().filter(|last| last.until.is_none()) {
+                Some(last) if last.organisation == id => continue,
+                Some(last) => last.until = Some(at),
+                None => {}
+            }
+            tenures.push(Tenure { organisation: id, from: at, until: None });
+        }
+        self.by_name.insert(organisation.name.clone(), id);
+        let history = self.by_id.entry(id).or_insert_with(|| OrganisationHistory {
+            newest: organisation.clone(),
+            versions: Vec::new(),
+            deleted_at: None,
+            tenants: BTreeSet::new(),
+        });
+        history.tenants.extend(tenants);
+        history.versions.push((at, organisation.clone()));
+        history.newest = organisation;
+    }
+
+    pub fn delete(&mut self, at: Timestamp, id: u64) {
+        self.release(at, id, &BTreeSet::new());
+        if let Some(history) = self.by_id.get_mut(&id) {
+            history.deleted_at.get_or_insert(at);
+        }
+    }
+
+    /// Ends the organisation's tenures, but for those that it keeps.
+    fn release(&mut self, at: Timestamp, id: u64, keeps: &BTreeSet<TenantId>) {
+        let had = self.by_id.get(&id).into_iter().flat_map(|history| &history.newest.tenants);
+        for tenant in had.map(|tenant| TenantId(tenant.id)).filter(|tenant| !keeps.contains(tenant)) {
+            let last = self.tenures.get_mut(&tenant).and_then(|tenures| tenures.last_mut());
+            if let Some(last) = last.filter(|last| last.organisation == id) {
+                last.until.get_or_insert(at);
+            }
+        }
+    }
+
+    /// The organisation has sealed that month. The days that it may have billed stay its own, so that no other one bills them again.
+    pub fn seal(&mut self, at: Timestamp, id: u64, month: Month) {
+        let tenants = self.by_id.get(&id).map(|history| history.tenants.clone()).unwrap_or_default();
+        // The month before too: its adjustments are on this invoice, and a clock that is behind may date a move in it.
+        for month in [month.previous(), month] {
+            for &tenant in &tenants {
+                let own =
+                    month.days().filter(|day| day.start() <= at && self.owner(tenant, *day) == Some(id));
+                let days = own.fold(0, |days, day| days | (1 << day.index()));
+                if days != 0 {
+                    *entry(self.billed.entry((tenant, month)).or_default(), id) |= days;
+                }
+            }
+        }
+    }
+
+    pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
+        let mut billed = self.billed.get(&(tenant, day.month())).into_iter().flatten();
+        if let Some((id, _)) = billed.find(|(_, days)| days & (1 << day.index()) != 0) {
+            return Some(*id);
+        }
+        let tenures = self.tenures.get(&tenant)?;
+        let (start, end) = (day.start(), day.end());
+        let on_that_day = |tenure: &&Tenure| {
+            tenure.from < end && (tenure.from >= start || tenure.until.is_none_or(|until| until > start))
+        };
+        tenures.iter().rev().find(on_that_day).map(|tenure| tenure.organisation)
+    }
+}

@@ -1,0 +1,106 @@
+//! Reconciliation as it is asked for: sums side by side, and differences with the names of their places.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use meridian_rating::{Counted, Month};
+use meridian_types::{RegionId, Timestamp};
+use meridian_wire::v1;
+
+use crate::books::Books;
+use crate::copies;
+use crate::differences::{Check, Difference};
+
+const SHOWN: usize = 1_000;
+
+impl Books {
+    /// The checks `gateways`, `regions` and `reports` for a month. Sums may differ by what is under way.
+    pub fn reconciliation(&self, month: Month) -> v1::GetReconciliationResponse {
+        let mut found = Vec::new();
+        self.differences(&mut |region, difference| {
+            if Month::of(difference.at) == month {
+                found.push((region, difference));
+            }
+        });
+        found.sort_by_key(|(_, difference)| Reverse(difference.at));
+        let facts = self.facts();
+        let shown = found.into_iter().take(SHOWN).map(|(region, difference)| v1::UsageDifference {
+            check: difference.check.as_str().to_owned(),
+            region: facts.region_label(region),
+            tenant: difference.stream.map(|(tenant, _)| facts.tenant_label(tenant)).unwrap_or_default(),
+            stream: difference.stream.map(|(_, stream)| facts.stream_label(stream)).unwrap_or_default(),
+            node: difference.node.map_or(0, |node| node.0),
+            window_ms: self
+                .regions
+                .get(&region)
+                .map_or(difference.at, |region| region.windows().of(difference.at))
+                .0,
+            message: difference.message,
+            alarm: difference.alarm,
+        });
+        v1::GetReconciliationResponse {
+            month: month.to_string(),
+            sums: self.sums(month),
+            differences: shown.collect(),
+        }
+    }
+
+    /// How many differences since then nothing explains, by check. A check that has none is left out.
+    pub fn alarms(&self, since: Timestamp) -> BTreeMap<String, u64> {
+        let mut alarms = BTreeMap::new();
+        self.differences(&mut |_, difference| {
+            if difference.alarm && difference.at >= since {
+                *alarms.entry(difference.check.as_str().to_owned()).or_default() += 1;
+            }
+        });
+        alarms
+    }
+
+    fn differences(&self, tell: &mut dyn FnMut(RegionId, Difference)) {
+        // A lane's first frame may be unreadable, before it has told any time.
+        let began = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
+        for (&id, region) in &self.regions {
+            let mut tell =
+                |difference: Difference| tell(id, Difference { at: difference.at.max(began), ..difference });
+            region.found.iter().cloned().for_each(&mut tell);
+            region.boots.differences(region.now(), region.watermark(), &mut tell);
+            copies::compare(&self.regions, region, self.facts(), &mut tell);
+        }
+    }
+
+    fn sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
+        let name = |region| self.facts().region_label(region);
+        let totals = |region| self.regions.get(&region).and_then(|region| region.totals.get(&month));
+        let read = |by, of| totals(by).and_then(|totals| totals.read.get(&of)).copied().unwrap_or(0);
+        let sum = |check: Check, place, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
+            check: check.as_str().to_owned(),
+            place,
+            left_name: left.0.to_owned(),
+            left: left.1.to_string(),
+            right_name: right.0.to_owned(),
+            right: right.1.to_string(),
+        };
+        let mut sums = Vec::new();
+        for &region in self.regions.keys() {
+            let counted = ("bytes that gateways counted", totals(region).map_or(0, |totals| totals.counted));
+            sums.push(sum(
+                Check::Gateways,
+                name(region),
+                counted,
+                ("bytes in the log", read(region, region)),
+            ));
+        }
+        for &from in self.regions.keys() {
+            for &to in self.regions.keys().filter(|to| **to != from) {
+                let place = format!("{} to {}", name(from), name(to));
+                sums.push(sum(
+                    Check::Regions,
+                    place,
+                    ("bytes written", read(from, from)),
+                    ("bytes fetched", read(to, from)),
+                ));
+            }
+        }
+        sums
+    }
+}

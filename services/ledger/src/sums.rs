@@ -1,0 +1,114 @@
+//! The two kinds of usage: flows, which are added up, and levels, which are held over time.
+
+use meridian_rating::{Counted, Meter};
+use meridian_types::Timestamp;
+
+use crate::time::SECOND;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flow {
+    Ingress,
+    Egress,
+    Transfer,
+    Requests,
+}
+
+impl Flow {
+    /// By `Flow as usize`.
+    pub const METERS: [Meter; 4] = [Meter::Ingress, Meter::Egress, Meter::Transfer, Meter::Requests];
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Level {
+    Storage,
+    Streams,
+}
+
+impl Level {
+    /// By `Level as usize`.
+    pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
+}
+
+/// Changes of a level, added up so that its integral is known without them: a change of `d` at `t` adds `d × (until − t)`. So they
+/// may come in any order, and a level that stands costs nothing.
+///
+/// It computes modulo 2^128, which is exact for every result that fits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Ramp {
+    /// The sum of the changes.
+    pub net: i128,
+    /// The sum of each times its second.
+    weighted: i128,
+}
+
+fn seconds(time: Timestamp) -> i128 {
+    i128::from(time.0 / SECOND)
+}
+
+impl Ramp {
+    pub fn new(change: i128, at: Timestamp) -> Self {
+        Self { net: change, weighted: change.wrapping_mul(seconds(at)) }
+    }
+
+    pub fn add(&mut self, other: Self) {
+        self.net = self.net.wrapping_add(other.net);
+        self.weighted = self.weighted.wrapping_add(other.weighted);
+    }
+
+    /// The integral of a level that was `level` at `from`, and then had these changes, none of them after `until`.
+    pub fn held(self, level: i128, from: Timestamp, until: Timestamp) -> Counted {
+        if until <= from {
+            return 0;
+        }
+        let standing = level.wrapping_mul(seconds(until) - seconds(from));
+        let changed = self.net.wrapping_mul(seconds(until)).wrapping_sub(self.weighted);
+        Counted::try_from(standing.wrapping_add(changed)).unwrap_or(0)
+    }
+}
+
+/// What happened to a tenant in a window or on a day.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sums {
+    /// By [`Flow`]. Sums of 64-bit numbers: there are never enough to overflow.
+    pub flows: [Counted; 4],
+    /// By [`Level`].
+    pub levels: [Ramp; 2],
+}
+
+impl Sums {
+    pub fn add(&mut self, other: &Self) {
+        self.flows.iter_mut().zip(other.flows).for_each(|(sum, more)| *sum += more);
+        self.levels.iter_mut().zip(other.levels).for_each(|(ramp, more)| ramp.add(more));
+    }
+
+    /// The usage of that time, in which `levels` stood at first; they are moved to its end.
+    pub fn used(
+        &self,
+        levels: &mut [i128; 2],
+        from: Timestamp,
+        until: Timestamp,
+    ) -> impl Iterator<Item = (Meter, Counted)> + use<> {
+        let held = [0, 1].map(|level| self.levels[level].held(levels[level], from, until));
+        levels.iter_mut().zip(self.levels).for_each(|(level, ramp)| *level += ramp.net);
+        Flow::METERS.into_iter().zip(self.flows).chain(Level::METERS.into_iter().zip(held))
+    }
+}
+
+/// A sum as a number that has a sign.
+pub(crate) fn signed(counted: Counted) -> i128 {
+    i128::try_from(counted).unwrap_or(i128::MAX)
+}
+
+/// The value of a key in a short sorted list, which is made if it is not there. Such a list takes a tenth of a map's memory.
+pub(crate) fn entry<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
+    let found = match list.last() {
+        Some((last, _)) if *last == key => Ok(list.len() - 1),
+        _ => list.binary_search_by(|(other, _)| other.cmp(&key)),
+    };
+    let place = found.unwrap_or_else(|place| {
+        list.reserve_exact(if list.len() < list.capacity() { 0 } else { 1 + list.len() / 4 });
+        list.insert(place, (key, V::default()));
+        place
+    });
+    &mut list[place].1
+}

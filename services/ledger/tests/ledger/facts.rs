@@ -1,0 +1,89 @@
+//! Facts hold in the order of their numbers, and keep their history.
+
+use meridian_ledger::Booked;
+use meridian_rating::Day;
+use meridian_types::{TenantId, Timestamp};
+use meridian_wire::v1;
+use meridian_wire::v1::billing_fact::Fact;
+use meridian_wire::v1::usage_frame::Frame;
+
+use crate::kit::*;
+
+#[test]
+fn a_fact_waits_for_those_before_it_and_holds_once() {
+    let invoice =
+        Fact::Invoice(v1::Invoice { number: "INV-000001".into(), organisation_id: 4, ..Default::default() });
+    let frame = |facts: &[v1::BillingFact]| [Frame::Facts(v1::BillingFacts { facts: facts.to_vec() })];
+    let all = [
+        fact(1, MARCH, tenant(7, "shop", false)),
+        v1::BillingFact { number: 2, ..Default::default() },
+        fact(3, MARCH, invoice),
+    ];
+    let mut ledger = Ledger::default();
+    ledger.write(EU, frame(&all[1..]));
+    assert_eq!((ledger.books.facts().through(), ledger.told.len()), (0, 0));
+    ledger.write(US, frame(&all));
+    ledger.write(US, frame(&all));
+    let facts = ledger.books.facts();
+    assert_eq!((facts.through(), facts.tenant_name(SHOP), facts.invoices_of(4).len()), (3, Some("shop"), 1));
+    assert_eq!(ledger.told, [Booked::Invoice(facts.invoice("INV-000001").unwrap().clone())]);
+}
+
+#[test]
+fn a_day_is_of_the_organisation_that_had_the_tenant_last_on_it() {
+    let mut ledger = Ledger::begun();
+    ledger.decide(MARCH + DAY + 23 * HOUR, [organisation(1, "acme", &[7])]);
+    ledger.decide(MARCH + 3 * DAY + HOUR, [organisation(1, "acme", &[]), organisation(2, "beta", &[7])]);
+    ledger.decide(MARCH + 4 * DAY, [organisation(2, "beta", &[7, 8])]);
+    ledger.decide(MARCH + 5 * DAY + HOUR, [Fact::OrganisationDeleted(2)]);
+    ledger.decide(MARCH + 7 * DAY, [organisation(3, "beta", &[7])]);
+    ledger.decide(MARCH + 8 * DAY, [organisation(3, "beta", &[]), tenant(7, "shop", true)]);
+    let facts = ledger.books.facts();
+    let owners = (0..9).map(|day| facts.owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
+    assert_eq!(owners.collect::<Vec<_>>(), [0, 1, 1, 2, 2, 2, 0, 3, 0]);
+    let deleted = facts.organisation(2).unwrap();
+    assert_eq!(
+        (deleted.versions().len(), deleted.deleted_at()),
+        (2, Some(Timestamp(MARCH + 5 * DAY + HOUR)))
+    );
+    assert!(deleted.tenants().iter().eq(&[SHOP, TenantId(8)]));
+    assert_eq!(facts.organisation_named("beta").unwrap().newest().id, 3);
+}
+
+#[test]
+fn a_day_stays_with_who_has_sealed_an_invoice_while_it_was_its_own() {
+    let sealed = |organisation_id, kind: v1::invoice::Kind| {
+        let month = Day::of(Timestamp(MARCH)).month().to_string();
+        Fact::Invoice(v1::Invoice { organisation_id, month, kind: kind.into(), ..Default::default() })
+    };
+    let invoice = |id| sealed(id, v1::invoice::Kind::Invoice);
+    let mut ledger = Ledger::begun();
+    ledger.decide(MARCH, [organisation(1, "acme", &[7])]);
+    ledger.decide(MARCH + DAY + HOUR, [invoice(1), Fact::OrganisationDeleted(1)]);
+    // By a clock that is behind.
+    ledger.decide(MARCH + HOUR, [organisation(2, "acme", &[7])]);
+    ledger.decide(MARCH + 3 * DAY + HOUR, [organisation(3, "beta", &[7]), invoice(2)]);
+    ledger.decide(MARCH + 4 * DAY + HOUR, [sealed(3, v1::invoice::Kind::CreditNote)]);
+    ledger.decide(MARCH + 4 * DAY + HOUR, [organisation(4, "gamma", &[7])]);
+    let facts = ledger.books.facts();
+    let owners = (0..6).map(|day| facts.owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
+    assert_eq!(owners.collect::<Vec<_>>(), [1, 1, 2, 3, 4, 4]);
+}
+
+#[test]
+fn every_version_of_a_card_is_kept_also_one_that_cannot_be_read() {
+    let mut ledger = Ledger::begun();
+    let card = |version| v1::RateCard {
+        name: "list".into(),
+        text: format!("{version} ="),
+        version,
+        ..Default::default()
+    };
+    ledger.decide(MARCH, [1, 2].map(|version| Fact::RateCard(card(version))));
+    let facts = ledger.books.facts();
+    assert_eq!(
+        (&facts.card("list").unwrap().row, &facts.card_version("list", 1).unwrap().row),
+        (&card(2), &card(1))
+    );
+    assert!(facts.card("list").unwrap().card.is_err() && facts.card_version("list", 3).is_none());
+}

@@ -1,0 +1,63 @@
+//! The bytes of a frame of each kind. They are kept for ever, so every release reads them so.
+
+use meridian_rating::Meter;
+use meridian_wire::v1;
+use meridian_wire::v1::usage_frame::Frame;
+
+use crate::kit::*;
+
+#[test]
+fn frames_keep_their_bytes_and_their_meaning() {
+    let counted = v1::CountedRow { principal: 1, doubtful_bytes: 3, requests: 5, ..row(1, 2, 4) };
+    let read = v1::LaneReading {
+        partition: 2,
+        predates: true,
+        unfetched_from: 6,
+        unfetched_to: 8,
+        ..lane(1, 3, 9, 5)
+    };
+    let lives = vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH + SECOND, deleted: true }];
+    let sealed = v1::WindowSeal {
+        through_ms: MARCH + HOUR,
+        present_ms: MARCH + HOUR + SECOND,
+        window_length_ms: HOUR,
+        nodes_missing: true,
+        shards_missing: true,
+    };
+    let frames = [
+        (
+            Frame::Facts(v1::BillingFacts { facts: vec![fact(1, MARCH, tenant(7, "shop", false))] }),
+            "2a150a1308011080b8c7b5ca332a080807120473686f70",
+        ),
+        (
+            Frame::Counts(v1::NodeCounts {
+                last: true,
+                principals: vec!["ann".into()],
+                ..report(3, MARCH, &[counted])
+            }),
+            "0a320801100118032080b8c7b5ca332880b8c7b5ca333080b8c7b5ca33380142\
+             0e08071001180120022803300438054a03616e6e",
+        ),
+        (
+            Frame::Readings(v1::ShardReadings { shard: 4, seq: 9, ..look(EU, MARCH, &[read]) }),
+            "12350a04080210011004180120092880b8c7b5ca333080b8c7b5ca333880b8c7\
+             b5ca334212080710011802200328093005380140064808",
+        ),
+        (
+            Frame::Lives(v1::StreamLives { after_fact: 1, through_fact: 2, lives }),
+            "1a13080110021a0d0807100118e8bfc7b5ca332001",
+        ),
+        (Frame::Seal(sealed), "2217088095a3b7ca3310e89ca3b7ca331880dddb0120012801"),
+    ];
+    let mut ledger = Ledger::default();
+    for (frame, pinned) in frames {
+        let bytes = encoded(frame);
+        assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), pinned);
+        ledger.write_value(US, &bytes);
+    }
+    assert_eq!(Meter::ALL.map(|meter| ledger.used(US, meter, MARCH)), [0, 4, 0, 5, 0, 5]);
+    assert_eq!(
+        (ledger.books.facts().tenant_name(SHOP), ledger.books.watermark(US.region).0),
+        (Some("shop"), MARCH + HOUR)
+    );
+}

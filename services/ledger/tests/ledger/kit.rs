@@ -1,0 +1,244 @@
+//! Frames made by hand, books that remember what they have told, and the laws that hold of any books.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_ledger::{Booked, Books};
+use meridian_rating::{Counted, Day, Meter, Month};
+use meridian_types::{Origin, RegionId, TenantId, Timestamp};
+use meridian_wire::v1::billing_fact::Fact;
+use meridian_wire::v1::usage_frame::Frame;
+use meridian_wire::{Message as _, v1};
+
+pub const SECOND: u64 = 1_000;
+pub const MINUTE: u64 = 60 * SECOND;
+pub const HOUR: u64 = 60 * MINUTE;
+pub const DAY: u64 = 24 * HOUR;
+/// 2026-03-01.
+pub const MARCH: u64 = 1_772_323_200_000;
+pub const APRIL: u64 = MARCH + 31 * DAY;
+
+pub const US: Origin = Origin::first(RegionId(1));
+pub const EU: Origin = Origin::first(RegionId(2));
+/// The tenant of all rows and lanes that name no other.
+pub const SHOP: TenantId = TenantId(7);
+
+pub fn month(ms: u64) -> Month {
+    Month::of(Timestamp(ms))
+}
+
+/// SplitMix64.
+pub struct Dice(pub u64);
+
+impl Dice {
+    pub fn below(&mut self, limit: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed ^ (mixed >> 31)) % limit
+    }
+
+    pub fn one_in(&mut self, chances: u64) -> bool {
+        self.below(chances) == 0
+    }
+}
+
+pub fn encoded(frame: Frame) -> Vec<u8> {
+    v1::UsageFrame { frame: Some(frame) }.encode_to_vec()
+}
+
+pub fn row(stream: u64, ingress_bytes: u64, egress_bytes: u64) -> v1::CountedRow {
+    v1::CountedRow { tenant: SHOP.0, stream, ingress_bytes, egress_bytes, ..Default::default() }
+}
+
+/// Of node 1 in its first boot, in hourly windows.
+pub fn report(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> v1::NodeCounts {
+    let (window_ms, rows) = (at_ms / HOUR * HOUR, rows.to_vec());
+    v1::NodeCounts {
+        node: 1,
+        boot: 1,
+        number,
+        window_ms,
+        at_ms,
+        through_ms: at_ms,
+        rows,
+        ..Default::default()
+    }
+}
+
+pub fn counts(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> Frame {
+    Frame::Counts(report(number, at_ms, rows))
+}
+
+pub fn lane(stream: u64, end: u64, bytes: u64, kept_bytes: u64) -> v1::LaneReading {
+    v1::LaneReading { tenant: SHOP.0, stream, end, bytes, kept_bytes, ..Default::default() }
+}
+
+/// A whole look at shard 0, whose seq rises with the time.
+pub fn look(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> v1::ShardReadings {
+    v1::ShardReadings {
+        origin: Some(origin.into()),
+        shard: 0,
+        node: 1,
+        seq: at_ms,
+        window_ms: at_ms / HOUR * HOUR,
+        at_ms,
+        through_ms: at_ms,
+        lanes: lanes.to_vec(),
+    }
+}
+
+pub fn readings(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> Frame {
+    Frame::Readings(look(origin, at_ms, lanes))
+}
+
+pub fn life(stream: u64, at_ms: u64, deleted: bool) -> Frame {
+    let lives = vec![v1::StreamLife { tenant: SHOP.0, stream, at_ms, deleted }];
+    Frame::Lives(v1::StreamLives { lives, ..Default::default() })
+}
+
+pub fn seal(through_ms: u64, present_ms: u64) -> Frame {
+    Frame::Seal(v1::WindowSeal { through_ms, present_ms, window_length_ms: HOUR, ..Default::default() })
+}
+
+pub fn fact(number: u64, at_ms: u64, fact: Fact) -> v1::BillingFact {
+    v1::BillingFact { number, at_ms, fact: Some(fact) }
+}
+
+pub fn region(origin: Origin, name: &str) -> Fact {
+    Fact::Region(v1::RegionFact { id: origin.region.0.into(), name: name.to_owned() })
+}
+
+pub fn tenant(id: u32, name: &str, deleted: bool) -> Fact {
+    Fact::Tenant(v1::TenantFact { id, name: name.to_owned(), deleted })
+}
+
+pub fn stream(id: u64, tenant: u32, name: &str, deleted: bool) -> Fact {
+    Fact::Stream(v1::StreamFact { id, tenant, name: name.to_owned(), deleted })
+}
+
+pub fn organisation(id: u64, name: &str, tenants: &[u32]) -> Fact {
+    let tenants = tenants.iter().map(|&id| v1::OrganisationTenant { id, ..Default::default() }).collect();
+    Fact::Organisation(v1::Organisation { id, name: name.to_owned(), tenants, ..Default::default() })
+}
+
+#[derive(Clone, Default)]
+pub struct Ledger {
+    pub books: Books,
+    pub told: Vec<Booked>,
+}
+
+type ByDay = BTreeMap<(RegionId, TenantId, Meter, Day), i128>;
+
+impl Ledger {
+    /// Regions us and eu, and tenant shop with streams orders (1) and clicks (2), on the first of March.
+    pub fn begun() -> Self {
+        let mut ledger = Self::default();
+        let metering = Fact::Metering(v1::Metering { since_ms: MARCH, window_ms: HOUR });
+        let streams = [stream(1, SHOP.0, "orders", false), stream(2, SHOP.0, "clicks", false)];
+        ledger.decide(MARCH, [metering, region(US, "us"), region(EU, "eu"), tenant(SHOP.0, "shop", false)]);
+        ledger.decide(MARCH, streams);
+        ledger.write(US, [seal(MARCH, MARCH)]);
+        ledger.write(EU, [seal(MARCH, MARCH)]);
+        ledger
+    }
+
+    pub fn write_value(&mut self, origin: Origin, value: &[u8]) {
+        let offset = self.books.next(origin);
+        self.books.apply_watched(origin, offset, value, &mut |booked| self.told.push(booked)).unwrap();
+    }
+
+    pub fn write(&mut self, origin: Origin, frames: impl IntoIterator<Item = Frame>) {
+        frames.into_iter().for_each(|frame| self.write_value(origin, &encoded(frame)));
+    }
+
+    /// Writes the frames as a region does in which it is `at`, and whose windows before are sealed.
+    pub fn at(&mut self, origin: Origin, at: u64, frames: impl IntoIterator<Item = Frame>) {
+        self.write(origin, [seal(at / HOUR * HOUR, at)].into_iter().chain(frames));
+    }
+
+    pub fn decide(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
+        let numbered = facts.into_iter().zip(self.books.facts().through() + 1..);
+        let facts = numbered.map(|(decided, number)| fact(number, at_ms, decided)).collect();
+        self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
+    }
+
+    /// Of tenant shop, in the month of `at`.
+    pub fn days(&self, origin: Origin, meter: Meter, at: u64) -> [Counted; 31] {
+        let rows = self.books.days(SHOP, month(at));
+        rows.iter()
+            .find(|row| (row.region, row.meter) == (origin.region, meter))
+            .map_or([0; 31], |row| row.days)
+    }
+
+    pub fn used(&self, origin: Origin, meter: Meter, at: u64) -> Counted {
+        self.days(origin, meter, at).iter().sum()
+    }
+
+    pub fn adjustments(&self) -> Vec<(Meter, u64, i128, &'static str)> {
+        let adjusted = self.told.iter().filter_map(|booked| match booked {
+            Booked::Adjusted(it) => Some((it.meter, it.window.0, it.counted, it.reason.as_str())),
+            _ => None,
+        });
+        adjusted.collect()
+    }
+
+    pub fn differences(&self) -> Vec<v1::UsageDifference> {
+        self.books.reconciliation(month(MARCH)).differences
+    }
+
+    pub fn alarms(&self) -> Vec<(String, u64)> {
+        self.books.alarms(Timestamp(0)).into_iter().collect()
+    }
+
+    /// What was added sums to the days, and these to the detail; windows and adjustments do too, on days that are sealed; and nothing
+    /// is told twice.
+    pub fn check_laws(&self) {
+        let (mut added, mut passed_on, mut ids) = (ByDay::new(), ByDay::new(), BTreeSet::new());
+        let mut told = self.told.clone();
+        self.books.accruing(&mut |booked| told.push(booked));
+        for booked in told {
+            match booked {
+                Booked::Added(it) => {
+                    *added.entry((it.frame.origin.region, it.tenant, it.meter, it.day)).or_default() +=
+                        it.counted;
+                }
+                Booked::Sealed(it) => {
+                    assert!(ids.insert(it.id()), "{it:?} was told before");
+                    let key = (it.region, it.tenant, it.meter, Day::of(it.from));
+                    *passed_on.entry(key).or_default() += i128::try_from(it.counted).unwrap();
+                }
+                Booked::Adjusted(it) => {
+                    assert!(ids.insert(it.id()), "{it:?} was told before");
+                    let key = (it.frame.origin.region, it.tenant, it.meter, Day::of(it.window));
+                    *passed_on.entry(key).or_default() += it.counted;
+                }
+                Booked::Invoice(invoice) => assert!(ids.insert(invoice.number.clone())),
+            }
+        }
+
+        let months: BTreeSet<_> =
+            added.keys().map(|key| key.3.month()).flat_map(|it| [it, it.next()]).collect();
+        let mut days = ByDay::new();
+        for (tenant, month) in
+            self.books.tenants().into_iter().flat_map(|tenant| months.iter().map(move |it| (tenant, *it)))
+        {
+            let (mut by_days, mut by_detail) = (BTreeMap::new(), BTreeMap::<_, Counted>::new());
+            for row in self.books.days(tenant, month) {
+                by_days.insert((row.region, row.meter), row.days.iter().sum::<Counted>());
+                for (day, counted) in month.days().zip(row.days).filter(|(_, counted)| *counted > 0) {
+                    days.insert((row.region, tenant, row.meter, day), i128::try_from(counted).unwrap());
+                }
+            }
+            for row in self.books.detail(tenant, month) {
+                *by_detail.entry((row.region, row.meter)).or_default() += row.counted;
+            }
+            assert_eq!(by_detail, by_days, "the detail of tenant {tenant} in {month}");
+        }
+        added.retain(|_, counted| *counted != 0);
+        assert_eq!(added, days, "what was added");
+        for sums in [&mut passed_on, &mut days] {
+            sums.retain(|key, counted| *counted != 0 && key.3.end() <= self.books.watermark(key.0));
+        }
+        assert_eq!(passed_on, days, "windows and adjustments");
+    }
+}

@@ -1,0 +1,54 @@
+//! What invoices and credit notes have in common: numbered lines, sums that follow from them, and the digest.
+
+use std::collections::BTreeMap;
+
+use meridian_rating::{Amount, Currency};
+use meridian_types::{TenantId, Timestamp};
+use meridian_wire::{ApiError, Message as _, Reason, v1};
+
+use crate::line::Line;
+
+/// Gives it its lines, each as numbers and as it is written, with their total and the tenants that have a share.
+pub(crate) fn fill(
+    invoice: &mut v1::Invoice,
+    currency: Currency,
+    lines: Vec<(Line, v1::InvoiceLine)>,
+    describe: impl Fn(TenantId) -> v1::InvoiceTenant,
+) -> Result<(), ApiError> {
+    let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
+    for (number, (line, written)) in (1..).zip(lines) {
+        line.shares.iter().for_each(|(tenant, share)| *owed.entry(*tenant).or_default() += share.amount);
+        invoice.lines.push(v1::InvoiceLine { number, ..written });
+    }
+    let total = owed.values().copied().sum();
+    if !owed.values().chain([&total]).all(|amount| currency.holds(*amount)) {
+        let message = format!(
+            "the invoice of {} comes to more than 18 digits; see to its prices",
+            invoice.organisation
+        );
+        return Err(ApiError::new(Reason::BadRateCard, message));
+    }
+    invoice.currency = currency.to_string();
+    invoice.total = currency.write(total);
+    let tenant = |(id, amount)| v1::InvoiceTenant { amount: currency.write(amount), ..describe(id) };
+    invoice.tenants = owed.into_iter().map(tenant).collect();
+    Ok(())
+}
+
+/// Gives a draft its time and its digest. The catalog gives the number.
+pub fn seal(draft: v1::Invoice, at: Timestamp, early: bool) -> v1::Invoice {
+    let mut sealed = v1::Invoice { sealed_at_ms: at.0, early, ..draft };
+    sealed.digest = digest(&sealed);
+    sealed
+}
+
+/// Of its protobuf, in which fields come by their numbers and labels by their keys.
+pub(crate) fn digest(invoice: &v1::Invoice) -> String {
+    let content = v1::Invoice { number: String::new(), digest: String::new(), ..invoice.clone() };
+    blake3::hash(&content.encode_to_vec()).to_string()
+}
+
+/// Without lines and tenants, for lists.
+pub fn summary(invoice: &v1::Invoice) -> v1::Invoice {
+    v1::Invoice { lines: Vec::new(), tenants: Vec::new(), ..invoice.clone() }
+}

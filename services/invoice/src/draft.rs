@@ -1,0 +1,170 @@
+//! An organisation's invoice for a month, and whether it is the one to seal next.
+
+use meridian_ledger::Books;
+use meridian_rating::{Amount, Month};
+use meridian_types::listed;
+use meridian_wire::v1::invoice_line::Kind;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::account::{self, Account};
+use crate::line::Line;
+use crate::past::{self, Past};
+use crate::{document, month};
+
+/// The invoice as it would be sealed now: the month's lines, then adjustments for billed months.
+///
+/// # Errors
+/// The organisation was not there in that month, has no card that prices its usage, or has the month billed.
+pub fn draft(books: &Books, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
+    of(&Account::new(books, organisation_id)?, month)
+}
+
+pub(crate) fn of(account: &Account, month: Month) -> Result<v1::Invoice, ApiError> {
+    check_open(account, month)?;
+    let prices = account.prices(month)?;
+    let (currency, mut past) = (prices.card.currency(), Past::before(account, month)?);
+    let own = month::lines(prices.card, month, &account.used(month), account.terms(month), &mut past.carried)
+        .map_err(|error| account.unrated(&prices, &error))?;
+    let own = own.into_iter().map(|line| (line.subject.kind(), line));
+    let lines = own.chain(past.take(currency).into_iter().map(|line| (Kind::Adjustment, line)));
+    let lines = lines.map(|(kind, line)| {
+        let written = line.write(kind, currency);
+        (line, written)
+    });
+    let mut invoice = v1::Invoice {
+        kind: v1::invoice::Kind::Invoice.into(),
+        organisation: account.name().to_owned(),
+        organisation_id: account.id,
+        display_name: account.newest().display_name.clone(),
+        issuer: prices.card.issuer().to_owned(),
+        month: month.to_string(),
+        rate_card: prices.name.to_owned(),
+        rate_card_version: prices.version,
+        cut: Some(account.books.cut()),
+        ..Default::default()
+    };
+    document::fill(&mut invoice, currency, lines.collect(), |tenant| account.describe(tenant))?;
+    Ok(invoice)
+}
+
+fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
+    account.check_has(month)?;
+    let name = account.name();
+    let message = match (account.invoice(month), account.last_billed()) {
+        (Some(sealed), _) => {
+            format!("{name} has invoice {} for {month}; a credit note corrects it", sealed.number)
+        }
+        (None, Some(last)) if month < last => {
+            format!(
+                "{name} had nothing to bill for {month}, and is billed through {last}; what came since is an adjustment"
+            )
+        }
+        _ => return Ok(()),
+    };
+    Err(ApiError::new(Reason::MonthSealed, message))
+}
+
+/// Whether that month may be sealed, as far as the organisation's other months go. One that has nothing to bill may be passed over.
+///
+/// # Errors
+/// MONTH_SEALED: it is billed, or a later one is. MONTH_OPEN: an earlier one is not.
+pub fn is_due(books: &Books, organisation_id: u64, month: Month) -> Result<(), ApiError> {
+    let account = Account::new(books, organisation_id)?;
+    check_open(&account, month)?;
+    let Some((earlier, unrated)) = Past::before(&account, month)?.open.into_iter().next() else {
+        return Ok(());
+    };
+    let but = unrated.map(|error| format!(", for which {}", error.message)).unwrap_or_default();
+    let message = format!(
+        "months are sealed in order; {} has no invoice for {earlier}{but}; seal that first",
+        account.name()
+    );
+    Err(ApiError::new(Reason::MonthOpen, message).with("month", earlier))
+}
+
+/// The sealed invoice or credit note that is named, or the draft of a month that has none.
+///
+/// # Errors
+/// There is none, or it cannot be drafted.
+pub fn find(books: &Books, named: &v1::InvoiceRef, present: Month) -> Result<v1::Invoice, ApiError> {
+    if !named.number.is_empty() {
+        return account::sealed(books, &named.number).cloned();
+    }
+    if named.organisation.is_empty() {
+        return Err(ApiError::new(
+            Reason::InvalidArgument,
+            "name an invoice by its number, or by its organisation",
+        ));
+    }
+    let (account, month) = meant(books, named, present)?;
+    account.invoice(month).cloned().map_or_else(|| of(&account, month), Ok)
+}
+
+/// The id of the organisation that [`find`] takes a name for, and that its errors tell of. It may be a deleted one of that name.
+pub fn whose(books: &Books, named: &v1::InvoiceRef, present: Month) -> Option<u64> {
+    meant(books, named, present).ok().map(|(account, _)| account.id)
+}
+
+fn meant<'a>(
+    books: &'a Books,
+    named: &v1::InvoiceRef,
+    present: Month,
+) -> Result<(Account<'a>, Month), ApiError> {
+    let month = match named.month.as_str() {
+        "" => present,
+        month => month
+            .parse()
+            .map_err(|error| ApiError::new(Reason::InvalidArgument, format!("month: {error}")))?,
+    };
+    Ok((Account::named(books, &named.organisation, month)?, month))
+}
+
+/// The months whose invoices would still ask for or give back something, or whose usage cannot be rated. What is left of a billed month
+/// goes on the invoice of the month after the last billed one, which may be after `present`.
+pub fn unbilled(books: &Books, organisation_id: u64, present: Month) -> Vec<Month> {
+    let Ok(account) = Account::new(books, organisation_id) else { return Vec::new() };
+    let mut month = account.last_billed().map_or(account.first, Month::next);
+    let (last, mut months) = (present.max(month), Vec::new());
+    // To take its card away does not settle what it owes.
+    if account.prices(month).is_err()
+        && past::owed(&account, month, |_| true).is_ok_and(|owed| !owed.is_empty())
+    {
+        return vec![month];
+    }
+    while month <= last && account.check_has(month).is_ok() && account.prices(month).is_ok() {
+        let costs = |invoice: v1::Invoice| {
+            let lines = Line::read_all(&invoice).unwrap_or_default();
+            let due = lines.iter().filter(|line| month <= present || line.subject.month() < month);
+            due.map(|line| line.amount()).sum::<Amount>() != Amount::ZERO
+        };
+        if of(&account, month).map_or(true, costs) {
+            months.push(month);
+        }
+        month = month.next();
+    }
+    months
+}
+
+/// Whether an organisation can be deleted without a loss.
+///
+/// # Errors
+/// MONTH_OPEN, with the steps that bill the rest.
+pub fn check_billed(books: &Books, organisation_id: u64, present: Month) -> Result<(), ApiError> {
+    let months = unbilled(books, organisation_id, present);
+    let Some(last) = months.last() else { return Ok(()) };
+    let steps = if *last > present {
+        format!(
+            "it came after {present} was sealed. Take its tenants away now, seal {last} early once that has begun, and delete it then"
+        )
+    } else {
+        format!(
+            "take its tenants away, and once their last day is over (UTC) seal {}, the present month early, and delete it then",
+            listed(&months)
+        )
+    };
+    let name = Account::new(books, organisation_id)?.name();
+    let message = format!(
+        "organisation {name} has cost that no invoice bills: {steps}; or delete it with force, and that is never billed"
+    );
+    Err(ApiError::new(Reason::MonthOpen, message))
+}

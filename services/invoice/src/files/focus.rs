@@ -1,0 +1,117 @@
+//! An invoice as the Cost and Usage dataset of FOCUS 1.3 (<https://focus.finops.org>): all mandatory columns, and those of the conditional
+//! ones that apply. An empty cell is null.
+
+use meridian_rating::{Day, Item, Meter, Month};
+use meridian_wire::v1::invoice_line::Kind;
+use meridian_wire::{ApiError, v1};
+
+use super::sheet::Cell::{Number, Text};
+use super::sheet::{Entry, Sheet};
+use crate::line::field;
+
+const SERVICE: &str = "Meridian";
+
+/// `ProviderName` and `PublisherName` are what tools of the versions before 1.3 ask for.
+const COLUMNS: &str = "BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd BillingPeriodStart \
+    ChargeCategory ChargeClass ChargeDescription ChargeFrequency ChargePeriodEnd ChargePeriodStart ConsumedQuantity ConsumedUnit \
+    ContractedCost EffectiveCost HostProviderName InvoiceId InvoiceIssuerName ListCost PricingQuantity PricingUnit ProviderName \
+    PublisherName RegionId RegionName ServiceCategory ServiceName ServiceProviderName ServiceSubcategory SkuId SkuMeter SkuPriceId \
+    SubAccountId SubAccountName Tags x_InvoiceLine";
+
+fn midnight(day: Day) -> String {
+    format!("{day}T00:00:00Z")
+}
+
+/// A card's unit as FOCUS writes it: `GiB-Months`, `1000000 Requests`.
+fn unit(ours: &str) -> String {
+    let capital = |word: &str| {
+        word.char_indices()
+            .map(|(at, c)| if at == 0 { c.to_ascii_uppercase() } else { c })
+            .collect::<String>()
+    };
+    match (ours, ours.split_once('-')) {
+        (_, Some((what, span))) => format!("{}-{}s", capital(what), capital(span)),
+        ("thousand requests", _) => "1000 Requests".to_owned(),
+        ("million requests", _) => "1000000 Requests".to_owned(),
+        ("billion requests", _) => "1000000000 Requests".to_owned(),
+        (other, _) => capital(other),
+    }
+}
+
+fn counted_in(meter: Meter) -> &'static str {
+    match meter {
+        Meter::Ingress | Meter::Egress | Meter::Transfer => "B",
+        Meter::Storage => "B-Seconds",
+        Meter::Streams => "Stream-Seconds",
+        Meter::Requests => "Requests",
+    }
+}
+
+pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
+    let month: Month = field(&invoice.month)?;
+    let (start, end) = (midnight(month.first_day()), midnight(month.next().first_day()));
+    let issuer = if invoice.issuer.is_empty() { SERVICE } else { &invoice.issuer };
+    let account = invoice.organisation_id.to_string();
+    let name = if invoice.display_name.is_empty() { &invoice.organisation } else { &invoice.display_name };
+
+    Sheet::of(
+        invoice,
+        COLUMNS.split(' '),
+        |sheet, Entry { written, line, tenant, counted, quantity, amount }| {
+            let subject = &line.subject;
+            let (category, frequency) = match subject.item {
+                Item::Usage(..) => ("Usage", "Usage-Based"),
+                Item::Minimum => ("Adjustment", "Recurring"),
+                Item::Commitment(_) => ("Adjustment", "One-Time"),
+                Item::Credit(_) => ("Credit", "One-Time"),
+            };
+            let corrects = matches!(written.kind(), Kind::Adjustment | Kind::Correction);
+            let consumed = subject.meter().filter(|_| line.unit.is_some()).map_or("", counted_in);
+            let price = line.unit.map(|_| {
+                let region = if written.region.is_empty() { "*" } else { &written.region };
+                format!("{}/{}/{region}/{}", invoice.rate_card, written.meter, subject.first)
+            });
+            let id = if tenant.id == 0 { String::new() } else { tenant.id.to_string() };
+            let tags = (!tenant.labels.is_empty()).then(|| serde_json::json!(tenant.labels).to_string());
+            sheet.row([
+                Number(amount.clone()),
+                Text(&account),
+                Text(name),
+                Text(&invoice.currency),
+                Text(&end),
+                Text(&start),
+                Text(category),
+                Text(if corrects { "Correction" } else { "" }),
+                Text(&written.description),
+                Text(frequency),
+                Text(&midnight(subject.last.next())),
+                Text(&midnight(subject.first)),
+                Number(counted),
+                Text(consumed),
+                Number(amount.clone()),
+                Number(amount.clone()),
+                Text(issuer),
+                Text(&invoice.number),
+                Text(issuer),
+                Number(amount),
+                Number(quantity),
+                Text(&unit(&written.unit)),
+                Text(issuer),
+                Text(issuer),
+                Text(&written.region),
+                Text(&written.region),
+                Text("Integration"),
+                Text(SERVICE),
+                Text(issuer),
+                Text("Messaging"),
+                Text(&written.meter),
+                Text(&written.meter),
+                Text(&price.unwrap_or_default()),
+                Text(&id),
+                Text(&tenant.name),
+                Text(&tags.unwrap_or_default()),
+                Number(written.number.to_string()),
+            ])
+        },
+    )
+}

@@ -1,0 +1,88 @@
+//! An invoice as one page of HTML, which loads nothing and runs nothing. Every text goes through [`Text`].
+
+use std::fmt::{self, Write as _};
+
+use super::statement::{Row, Statement, Table};
+
+const HEAD: &str = r#"<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<style>
+body { font: 15px/1.45 system-ui, sans-serif; color: #1a1a1a; background: #fff; max-width: 52rem; margin: 2.5rem auto; padding: 0 1rem; overflow-wrap: anywhere }
+h1 { font-size: 1.7rem; margin: 0 0 1rem }
+dl { display: grid; grid-template-columns: max-content 1fr; gap: .2rem 1.5rem }
+dt, small, footer { color: #555 }
+dd { margin: 0 }
+table { width: 100%; border-collapse: collapse; margin-top: 2rem }
+th, td { padding: .4rem .5rem; border-bottom: 1px solid #ddd; text-align: left; vertical-align: top }
+thead th { border-bottom-color: #1a1a1a }
+small { display: block }
+.number { width: 1%; white-space: nowrap; color: #555 }
+.figure { text-align: right; white-space: nowrap; font-variant-numeric: tabular-nums }
+.total th { border-top: 1px solid #1a1a1a; border-bottom: 0 }
+tr { break-inside: avoid }
+footer { margin-top: 2rem; font-size: .85rem }
+@page { margin: 18mm }
+@media print { body { margin: 0; padding: 0; max-width: none; font-size: 10pt } }
+</style>
+"#;
+
+/// Text that stays text.
+struct Text<'a>(&'a str);
+
+impl fmt::Display for Text<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.chars().try_for_each(|c| match c {
+            '&' => f.write_str("&amp;"),
+            '<' => f.write_str("&lt;"),
+            '>' => f.write_str("&gt;"),
+            '"' => f.write_str("&quot;"),
+            '\'' => f.write_str("&#39;"),
+            c => f.write_char(c),
+        })
+    }
+}
+
+pub(super) fn write(statement: &Statement) -> String {
+    let title = Text(&statement.title);
+    let mut page = format!("{HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
+    for (name, value) in &statement.facts {
+        page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Text(value));
+    }
+    page += "</dl>\n";
+    for one in &statement.tables {
+        page += &table(one, statement);
+    }
+    page += "</main>\n<footer>\n";
+    for note in &statement.notes {
+        page += &format!("<p>{}</p>\n", Text(note));
+    }
+    page + "</footer>\n</body>\n</html>\n"
+}
+
+fn table(table: &Table, statement: &Statement) -> String {
+    let numbered = table.rows.iter().any(|row| !row.number.is_empty());
+    let (span, quantity) =
+        if numbered { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
+    let row = |row: &Row| {
+        let steps: String = row.steps.iter().map(|step| format!("<small>{}</small>", Text(step))).collect();
+        let mut cells = format!("<td>{}{steps}</td>", Text(&row.text));
+        if numbered {
+            let (number, quantity) = (Text(&row.number), Text(&row.quantity));
+            cells = format!("<td class=\"number\">{number}</td>{cells}<td class=\"figure\">{quantity}</td>");
+        }
+        format!("<tr>{cells}<td class=\"figure\">{}</td></tr>\n", Text(&row.amount))
+    };
+    format!(
+        "<table>\n<thead><tr><th scope=\"col\" colspan=\"{span}\">{}</th>{quantity}<th scope=\"col\" class=\"figure\">{}</th></tr></thead>\n\
+         <tbody>\n{}<tr class=\"total\"><th scope=\"row\" colspan=\"{}\">Total</th><th class=\"figure\">{}</th></tr>\n</tbody>\n</table>\n",
+        Text(&table.heading),
+        statement.currency,
+        table.rows.iter().map(row).collect::<String>(),
+        2 * span - 1,
+        Text(&statement.total),
+    )
+}

@@ -1,0 +1,236 @@
+//! An invoice on A4, in Helvetica, which every reader of PDF has. No font is embedded, so a character beyond Windows-1252 is written as
+//! its code, and a note says so.
+
+use pdf_writer::{Content, Name, Pdf, Rect, Ref, Str, TextStr};
+
+use super::statement::{Row, Statement, Table};
+
+/// In points, from the lower left corner.
+const PAGE: (f32, f32) = (595.0, 842.0);
+const LEFT: f32 = 56.0;
+const RIGHT: f32 = PAGE.0 - 56.0;
+const TOP: f32 = PAGE.1 - 56.0;
+const BOTTOM: f32 = 64.0;
+/// Where the columns of a table begin. Amounts end at the right.
+const TEXT: f32 = LEFT + 22.0;
+const QUANTITY: f32 = 335.0;
+const AMOUNT: f32 = 455.0;
+
+const FONTS: [&[u8]; 2] = [b"Helvetica", b"Helvetica-Bold"];
+
+/// What Windows-1252 has from 0x80 on, where Latin-1 has controls. A blank stands where it has nothing.
+const UPPER: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
+
+#[derive(Clone, Copy)]
+struct Style {
+    size: f32,
+    bold: bool,
+    gray: f32,
+}
+
+const TITLE: Style = Style { size: 20.0, bold: true, gray: 0.0 };
+const PLAIN: Style = Style { size: 9.5, bold: false, gray: 0.0 };
+const BOLD: Style = Style { bold: true, ..PLAIN };
+const FAINT: Style = Style { gray: 0.35, ..PLAIN };
+const SMALL: Style = Style { size: 8.0, ..FAINT };
+
+impl Style {
+    fn height(self) -> f32 {
+        self.size * 1.4
+    }
+
+    /// Exact for amounts, and for other text never too little.
+    fn width(self, text: &[u8]) -> f32 {
+        let thousandths = |byte: &u8| match byte {
+            b' ' | b'.' | b',' | b'i' | b'j' | b'l' | b'I' | b'/' => 278.0,
+            b'-' | b':' | b';' | b'(' | b')' | b'[' | b']' | b'f' | b't' => 333.0,
+            b'0'..=b'9' => 556.0,
+            b'm' | b'w' | b'M' => 889.0,
+            b'a'..=b'z' | b'+' if self.bold => 611.0,
+            b'a'..=b'z' | b'+' => 584.0,
+            b'C' | b'G' | b'O' | b'Q' => 778.0,
+            b'A'..=b'V' | b'X'..=b'Z' => 722.0,
+            _ => 1015.0,
+        };
+        text.iter().map(thousandths).sum::<f32>() * self.size / 1000.0
+    }
+
+    /// Lines that are no wider than `room`: broken between words, and within one that is too long.
+    fn wrap(self, mut text: &[u8], room: f32) -> Vec<Vec<u8>> {
+        let mut lines = Vec::new();
+        while !text.is_empty() {
+            let mut width = 0.0;
+            let over = text.iter().position(|byte| {
+                width += self.width(&[*byte]);
+                width > room
+            });
+            let end = over.map_or(text.len(), |over| {
+                text[..=over].iter().rposition(|byte| *byte == b' ').unwrap_or(over).max(1)
+            });
+            lines.push(text[..end].to_vec());
+            text = text[end..].trim_ascii_start();
+        }
+        lines
+    }
+}
+
+/// The pages as they fill.
+struct Paper {
+    full: Vec<Content>,
+    page: Content,
+    /// Where the last line stands.
+    y: f32,
+    /// A character had to be written as its code.
+    coded: bool,
+}
+
+impl Paper {
+    fn encode(&mut self, text: &str) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for c in text.chars() {
+            match (c, UPPER.chars().position(|known| known == c)) {
+                ('\t' | '\n' | '\r', _) => bytes.push(b' '),
+                (' '..='~' | '\u{a0}'..='\u{ff}', _) => bytes.push(c as u8),
+                (_, Some(place)) => bytes.push(0x80 + place as u8),
+                (_, None) => {
+                    self.coded = true;
+                    bytes.extend(format!("[U+{:04X}]", u32::from(c)).bytes());
+                }
+            }
+        }
+        bytes
+    }
+
+    /// Begins a new page unless this one has so much room, and says whether it did.
+    fn make_room(&mut self, height: f32) -> bool {
+        let full = self.y - height < BOTTOM;
+        if full {
+            self.full.push(std::mem::replace(&mut self.page, Content::new()));
+            self.y = TOP;
+        }
+        full
+    }
+
+    /// Texts side by side, each wrapped between its left and its right, and an amount at the end of their first line.
+    fn print(&mut self, columns: &[(&str, f32, f32, Style)], amount: &str) {
+        let Some(&(.., style)) = columns.first() else { return };
+        let wrapped: Vec<_> = columns
+            .iter()
+            .map(|&(text, left, right, style)| style.wrap(&self.encode(text), right - left))
+            .collect();
+        for line in 0..wrapped.iter().map(Vec::len).max().unwrap_or(0).max(1) {
+            self.make_room(style.height());
+            self.y -= style.height();
+            for (lines, &(_, left, _, style)) in wrapped.iter().zip(columns) {
+                if let Some(text) = lines.get(line) {
+                    show(&mut self.page, text, left, self.y, style);
+                }
+            }
+            if line == 0 && !amount.is_empty() {
+                // An amount is never broken: a very long one gets smaller.
+                let text = self.encode(amount);
+                let style =
+                    Style { size: style.size * ((RIGHT - AMOUNT) / style.width(&text)).min(1.0), ..style };
+                show(&mut self.page, &text, RIGHT - style.width(&text), self.y, style);
+            }
+        }
+    }
+
+    fn rule(&mut self, gray: f32) {
+        self.y -= 5.0;
+        self.page
+            .set_stroke_gray(gray)
+            .set_line_width(0.5)
+            .move_to(LEFT, self.y)
+            .line_to(RIGHT, self.y)
+            .stroke();
+    }
+
+    fn heading(&mut self, table: &Table, statement: &Statement) {
+        self.print(&[(&table.heading, LEFT, AMOUNT, BOLD)], statement.currency.code());
+        self.rule(0.0);
+    }
+
+    fn table(&mut self, table: &Table, statement: &Statement) {
+        self.y -= 18.0;
+        self.make_room(6.0 * PLAIN.height());
+        self.heading(table, statement);
+        for Row { number, text, steps, quantity, amount } in &table.rows {
+            // With room for the total, so that it is not alone on a page.
+            if self.make_room(3.0 * PLAIN.height() + steps.len().min(8) as f32 * SMALL.height()) {
+                self.heading(table, statement);
+            }
+            let (left, right) = if number.is_empty() { (LEFT, AMOUNT - 8.0) } else { (TEXT, QUANTITY - 8.0) };
+            self.print(
+                &[
+                    (text, left, right, PLAIN),
+                    (number, LEFT, TEXT, FAINT),
+                    (quantity, QUANTITY, AMOUNT, PLAIN),
+                ],
+                amount,
+            );
+            for step in steps {
+                self.print(&[(step, TEXT, AMOUNT, SMALL)], "");
+            }
+            self.rule(0.85);
+        }
+        self.print(&[("Total", LEFT, AMOUNT, BOLD)], &statement.total);
+    }
+}
+
+fn show(page: &mut Content, text: &[u8], x: f32, y: f32, style: Style) {
+    let font = Name(FONTS[usize::from(style.bold)]);
+    page.set_fill_gray(style.gray)
+        .begin_text()
+        .set_font(font, style.size)
+        .next_line(x, y)
+        .show(Str(text))
+        .end_text();
+}
+
+fn lay_out(statement: &Statement) -> Vec<Content> {
+    let mut paper = Paper { full: Vec::new(), page: Content::new(), y: TOP, coded: false };
+    paper.print(&[(&statement.title, LEFT, RIGHT, TITLE)], "");
+    paper.y -= 12.0;
+    for (name, value) in &statement.facts {
+        paper.print(&[(value, LEFT + 64.0, RIGHT, PLAIN), (name, LEFT, LEFT + 64.0, FAINT)], "");
+    }
+    for table in &statement.tables {
+        paper.table(table, statement);
+    }
+    paper.y -= 18.0;
+    let coded = "[U+…] is the Unicode number of a character that this font lacks. The invoice's HTML page has it as it is.";
+    for note in statement.notes.iter().map(String::as_str).chain(paper.coded.then_some(coded)) {
+        paper.print(&[(note, LEFT, RIGHT, SMALL)], "");
+    }
+
+    let title = paper.encode(&statement.title);
+    let mut pages = paper.full;
+    pages.push(paper.page);
+    let count = pages.len();
+    for (number, page) in (1..).zip(&mut pages) {
+        show(page, &[&title, format!(", page {number} of {count}").as_bytes()].concat(), LEFT, 36.0, SMALL);
+    }
+    pages
+}
+
+pub(super) fn write(statement: &Statement) -> Vec<u8> {
+    let (mut pdf, mut next) = (Pdf::new(), Ref::new(1));
+    let [catalog, tree, info, plain, bold] = [(); 5].map(|()| next.bump());
+    pdf.catalog(catalog).pages(tree).lang(TextStr("en"));
+    pdf.document_info(info).title(TextStr(&statement.title)).producer(TextStr("Meridian"));
+    for (id, font) in [plain, bold].into_iter().zip(FONTS) {
+        pdf.type1_font(id).base_font(Name(font)).encoding_predefined(Name(b"WinAnsiEncoding"));
+    }
+    let mut pages = Vec::new();
+    for content in lay_out(statement) {
+        let (id, stream) = (next.bump(), next.bump());
+        pdf.stream(stream, &content.finish());
+        let mut page = pdf.page(id);
+        page.parent(tree).media_box(Rect::new(0.0, 0.0, PAGE.0, PAGE.1)).contents(stream);
+        page.resources().fonts().pair(Name(FONTS[0]), plain).pair(Name(FONTS[1]), bold);
+        pages.push(id);
+    }
+    pdf.pages(tree).count(pages.len() as i32).kids(pages);
+    pdf.finish()
+}

@@ -1,0 +1,117 @@
+//! An invoice as CSV: a row for each tenant's share of each line. A spreadsheet must never take text for a formula.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use meridian_rating::Currency;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::line::{Line, field};
+
+/// So many labels get a column, those that most tenants have.
+const LABELS: usize = 100;
+
+/// What stands in a cell.
+pub(super) enum Cell<'a> {
+    Text(&'a str),
+    Number(String),
+}
+
+/// A tenant's share of a line.
+pub(super) struct Entry<'a> {
+    pub(super) written: &'a v1::InvoiceLine,
+    pub(super) line: &'a Line,
+    pub(super) tenant: &'a v1::InvoiceTenant,
+    pub(super) counted: String,
+    pub(super) quantity: String,
+    pub(super) amount: String,
+}
+
+pub(super) struct Sheet(csv::Writer<Vec<u8>>);
+
+fn unwritten(error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Reason::Internal, format!("a sheet cannot be written: {error}"))
+}
+
+impl Sheet {
+    pub(super) fn row<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> Result<(), ApiError> {
+        let written = |cell| match cell {
+            Cell::Text(text)
+                if text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r', '\n']) =>
+            {
+                format!("'{text}")
+            }
+            Cell::Text(text) => text.to_owned(),
+            Cell::Number(number) => number,
+        };
+        self.0.write_record(cells.into_iter().map(written)).map_err(unwritten)
+    }
+
+    /// A sheet with these columns, in which `row` writes each share.
+    pub(super) fn of<'a>(
+        invoice: &v1::Invoice,
+        columns: impl IntoIterator<Item = &'a str>,
+        mut row: impl FnMut(&mut Self, Entry) -> Result<(), ApiError>,
+    ) -> Result<Vec<u8>, ApiError> {
+        let mut builder = csv::WriterBuilder::new();
+        builder.terminator(csv::Terminator::CRLF);
+        let mut sheet = Self(builder.from_writer(Vec::new()));
+        sheet.row(columns.into_iter().map(Cell::Text))?;
+        let currency: Currency = field(&invoice.currency)?;
+        let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
+        let nobody = v1::InvoiceTenant::default();
+        for (written, line) in invoice.lines.iter().zip(&Line::read_all(invoice)?) {
+            for (tenant, share) in &line.shares {
+                let entry = Entry {
+                    written,
+                    line,
+                    tenant: tenants.get(&tenant.0).copied().unwrap_or(&nobody),
+                    counted: line.unit.map(|_| share.counted.to_string()).unwrap_or_default(),
+                    quantity: line.quantity(share.counted),
+                    amount: currency.write(share.amount),
+                };
+                row(&mut sheet, entry)?;
+            }
+        }
+        sheet.0.into_inner().map_err(unwritten)
+    }
+}
+
+pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for key in invoice.tenants.iter().flat_map(|tenant| tenant.labels.keys()) {
+        *counts.entry(key).or_default() += 1;
+    }
+    let mut keys: Vec<&str> = counts.keys().copied().collect();
+    keys.sort_by_key(|key| Reverse(counts[key]));
+    keys.truncate(LABELS);
+    keys.sort_unstable();
+
+    let fixed = "invoice,organisation,month,line,kind,description,meter,region,first_day,last_day,tenant,quantity,unit,counted,amount,currency";
+    let labels: Vec<String> = keys.iter().map(|key| format!("label:{key}")).collect();
+    Sheet::of(invoice, fixed.split(',').chain(labels.iter().map(String::as_str)), |sheet, entry| {
+        use Cell::{Number, Text};
+        let Entry { written: line, tenant, .. } = entry;
+        let kind = line.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
+        let cells = [
+            Text(&invoice.number),
+            Text(&invoice.organisation),
+            Text(&invoice.month),
+            Number(line.number.to_string()),
+            Text(&kind),
+            Text(&line.description),
+            Text(&line.meter),
+            Text(&line.region),
+            Text(&line.first_day),
+            Text(&line.last_day),
+            Text(&tenant.name),
+            Number(entry.quantity),
+            Text(&line.unit),
+            Number(entry.counted),
+            Number(entry.amount),
+            Text(&invoice.currency),
+        ];
+        let label = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
+        sheet.row(cells.into_iter().chain(keys.iter().map(label)))
+    })
+}

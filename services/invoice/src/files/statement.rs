@@ -1,0 +1,112 @@
+//! What the page and the PDF say, so that they say the same.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use meridian_rating::{Amount, Currency, Day};
+use meridian_types::Timestamp;
+use meridian_wire::{ApiError, v1};
+
+use crate::line::{amount, field};
+
+pub(super) struct Statement {
+    pub(super) title: String,
+    pub(super) facts: Vec<(&'static str, String)>,
+    pub(super) currency: Currency,
+    pub(super) total: String,
+    /// The lines first, then the cost by project and by each other label. Each sums to the total.
+    pub(super) tables: Vec<Table>,
+    pub(super) notes: Vec<String>,
+}
+
+pub(super) struct Table {
+    pub(super) heading: String,
+    pub(super) rows: Vec<Row>,
+}
+
+#[derive(Default)]
+pub(super) struct Row {
+    pub(super) number: String,
+    pub(super) text: String,
+    pub(super) steps: Vec<String>,
+    pub(super) quantity: String,
+    pub(super) amount: String,
+}
+
+impl Statement {
+    pub(super) fn of(invoice: &v1::Invoice) -> Result<Self, ApiError> {
+        let currency = field(&invoice.currency)?;
+        let title = match (invoice.kind(), invoice.number.as_str()) {
+            (v1::invoice::Kind::CreditNote, number) => format!("Credit note {number}"),
+            (_, "") => "Draft invoice".to_owned(),
+            (_, number) => format!("Invoice {number}"),
+        };
+        let to = match invoice.display_name.as_str() {
+            name if name.is_empty() || name == invoice.organisation => invoice.organisation.clone(),
+            name => format!("{name} ({})", invoice.organisation),
+        };
+        let sealed = (invoice.sealed_at_ms > 0).then(|| Day::of(Timestamp(invoice.sealed_at_ms)).to_string());
+        let facts = [
+            ("From", invoice.issuer.clone()),
+            ("To", to),
+            ("Month", invoice.month.clone()),
+            ("Date", sealed.unwrap_or_default()),
+            ("Corrects", invoice.corrects.clone()),
+            ("Reason", invoice.reason.clone()),
+            ("Rate card", format!("{}, version {}", invoice.rate_card, invoice.rate_card_version)),
+            ("Total", format!("{} {currency}", invoice.total)),
+        ];
+
+        let row = |line: &v1::InvoiceLine| Row {
+            number: line.number.to_string(),
+            text: line.description.clone(),
+            steps: line.steps.clone(),
+            quantity: format!("{} {}", line.quantity, line.unit).trim().to_owned(),
+            amount: line.amount.clone(),
+        };
+        let mut tables =
+            vec![Table { heading: "Lines".to_owned(), rows: invoice.lines.iter().map(row).collect() }];
+        tables.extend(by_labels(invoice, currency)?);
+
+        let mut notes = vec![
+            "Days are in UTC. Each line is rounded once, half to even. Taxes are not computed.".to_owned(),
+        ];
+        if invoice.early {
+            notes.push(
+                "It was sealed early. The rest of the month is an adjustment on the next invoice.".to_owned(),
+            );
+        }
+        notes.push(match invoice.number.as_str() {
+            "" => "This is a draft: it changes until it is sealed.".to_owned(),
+            number => {
+                format!("Digest {}. To compute it again: meridian invoice replay {number}", invoice.digest)
+            }
+        });
+        let facts = facts.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        Ok(Self { title, facts, currency, total: invoice.total.clone(), tables, notes })
+    }
+}
+
+fn by_labels(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
+    let total = amount(currency, &invoice.total)?;
+    let mut keys: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
+    for tenant in &invoice.tenants {
+        let share = amount(currency, &tenant.amount)?;
+        for (key, value) in &tenant.labels {
+            *keys.entry((key != "project", key)).or_default().entry(value).or_default() += share;
+        }
+    }
+    let table = |((_, key), values): ((bool, &str), BTreeMap<&str, Amount>)| {
+        let rest = total - values.values().copied().sum();
+        let mut values = Vec::from_iter(values);
+        values.sort_by_key(|(_, amount)| Reverse(*amount));
+        values.extend((rest != Amount::ZERO).then_some(("(none)", rest)));
+        let row = |(value, amount): (&str, Amount)| Row {
+            text: value.to_owned(),
+            amount: currency.write(amount),
+            ..Row::default()
+        };
+        Table { heading: format!("Cost by {key}"), rows: values.into_iter().map(row).collect() }
+    };
+    Ok(keys.into_iter().map(table).collect())
+}

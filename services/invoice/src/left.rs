@@ -1,0 +1,56 @@
+//! What is left of each month: what invoices have billed for it, less what adjustments and credit notes have given back. Neither of
+//! those may take it below 0, whichever comes first.
+
+use std::collections::BTreeMap;
+
+use meridian_rating::{Amount, Currency, Month, split};
+use meridian_wire::ApiError;
+
+use crate::account::Account;
+use crate::line::{Line, Share, field};
+
+pub(crate) struct MonthsLeft(BTreeMap<(Month, Currency), Amount>);
+
+impl MonthsLeft {
+    pub(crate) fn of(account: &Account) -> Result<Self, ApiError> {
+        let mut left: BTreeMap<_, Amount> = BTreeMap::new();
+        for document in account.invoices().chain(account.credit_notes()) {
+            let currency = field(&document.currency)?;
+            for line in Line::read_all(document)? {
+                *left.entry((line.subject.month(), currency)).or_default() += line.amount();
+            }
+        }
+        Ok(Self(left))
+    }
+
+    pub(crate) fn get(&self, month: Month, currency: Currency) -> Amount {
+        self.0.get(&(month, currency)).copied().unwrap_or_default().max(Amount::ZERO)
+    }
+
+    /// Takes from adjustments what credit notes have given back already. Their quantities stay.
+    pub(crate) fn limit(&self, adjustments: &mut Vec<(Currency, Line)>) {
+        let mut months: BTreeMap<(Month, Currency), Vec<&mut Line>> = BTreeMap::new();
+        for (currency, line) in adjustments.iter_mut() {
+            months.entry((line.subject.month(), *currency)).or_default().push(line);
+        }
+        for ((month, currency), lines) in months {
+            let excess = -(self.get(month, currency) + lines.iter().map(|line| line.amount()).sum());
+            if excess <= Amount::ZERO {
+                continue;
+            }
+            let given =
+                lines.iter().flat_map(|line| line.shares.values()).map(|share| (-share.amount).weight());
+            let mut parts = split(excess, &Vec::from_iter(given)).into_iter();
+            for line in lines {
+                let before = line.amount();
+                line.shares.values_mut().zip(&mut parts).for_each(|(share, part)| share.amount += part);
+                line.shares.retain(|_, share| *share != Share::default());
+                if line.amount() != before {
+                    let kept = currency.write(line.amount() - before);
+                    line.steps.push(format!("{kept} of that was given back by credit notes"));
+                }
+            }
+        }
+        adjustments.retain(|(_, line)| !line.shares.is_empty());
+    }
+}

@@ -1,0 +1,198 @@
+//! A line of an invoice as numbers, and how it is written and read again. What is written here is in digests: no word may change.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use meridian_rating::{Amount, Card, Currency, Day, Item, Meter, Month, Unit};
+use meridian_types::TenantId;
+use meridian_wire::v1::invoice_line::Kind;
+use meridian_wire::{ApiError, Reason, v1};
+
+/// Who has the share that is the organisation's own.
+pub(crate) const NO_TENANT: TenantId = TenantId(0);
+
+/// What a line is for. An adjustment or a correction has that of the line which it changes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Subject {
+    pub(crate) item: Item,
+    pub(crate) first: Day,
+    pub(crate) last: Day,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Share {
+    pub(crate) counted: i128,
+    pub(crate) amount: Amount,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Line {
+    pub(crate) subject: Subject,
+    pub(crate) unit: Option<Unit>,
+    pub(crate) steps: Vec<String>,
+    pub(crate) shares: BTreeMap<TenantId, Share>,
+}
+
+/// A field of an invoice that this program has written.
+pub(crate) fn field<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
+    text.parse().map_err(unreadable)
+}
+
+pub(crate) fn amount(currency: Currency, text: &str) -> Result<Amount, ApiError> {
+    currency.read(text).map_err(unreadable)
+}
+
+fn unreadable(error: impl Display) -> ApiError {
+    ApiError::new(
+        Reason::Internal,
+        format!("an invoice cannot be read; a later release may have sealed it: {error}"),
+    )
+}
+
+impl Subject {
+    pub(crate) fn month(&self) -> Month {
+        self.first.month()
+    }
+
+    pub(crate) fn has(&self, day: Day) -> bool {
+        (self.first..=self.last).contains(&day)
+    }
+
+    /// Whether it is for that meter in that region, by the card that rates its month.
+    pub(crate) fn takes(&self, meter: Meter, region: &str, card: &Card) -> bool {
+        match &self.item {
+            Item::Usage(ours, Some(named)) => *ours == meter && named == region,
+            Item::Usage(ours, None) => *ours == meter && !card.sets_apart(meter, region, self.first),
+            _ => false,
+        }
+    }
+
+    pub(crate) fn meter(&self) -> Option<Meter> {
+        if let Item::Usage(meter, _) = self.item { Some(meter) } else { None }
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        match self.item {
+            Item::Usage(..) => Kind::Usage,
+            Item::Minimum => Kind::Minimum,
+            Item::Commitment(_) => Kind::Commitment,
+            Item::Credit(_) => Kind::Credit,
+        }
+    }
+
+    pub(crate) fn read(line: &v1::InvoiceLine) -> Result<Self, ApiError> {
+        let changes = matches!(line.kind(), Kind::Adjustment | Kind::Correction);
+        let item = match if changes { line.changes() } else { line.kind() } {
+            Kind::Usage => {
+                Item::Usage(field(&line.meter)?, Some(line.region.clone()).filter(|name| !name.is_empty()))
+            }
+            Kind::Minimum => Item::Minimum,
+            Kind::Commitment => Item::Commitment(line.name.clone()),
+            Kind::Credit => Item::Credit(line.name.clone()),
+            _ => return Err(unreadable(format_args!("line {} is of an unknown kind", line.number))),
+        };
+        Ok(Self { item, first: field(&line.first_day)?, last: field(&line.last_day)? })
+    }
+
+    fn description(&self) -> String {
+        let mut text = match &self.item {
+            Item::Usage(meter, region) => {
+                let (initial, rest) = meter.as_str().split_at(1);
+                let place = region.as_ref().map(|region| format!(" in {region}")).unwrap_or_default();
+                format!("{}{rest}{place}", initial.to_uppercase())
+            }
+            Item::Minimum => "Monthly minimum".to_owned(),
+            Item::Commitment(name) => format!("Commitment: {name}"),
+            Item::Credit(name) => format!("Credit: {name}"),
+        };
+        if (self.first, self.last) != (self.month().first_day(), self.month().last_day()) {
+            text += &format!(", {} to {}", self.first, self.last);
+        }
+        text
+    }
+}
+
+impl Line {
+    pub(crate) fn amount(&self) -> Amount {
+        self.shares.values().map(|share| share.amount).sum()
+    }
+
+    pub(crate) fn counted(&self) -> i128 {
+        self.shares.values().fold(0, |sum, share| sum.saturating_add(share.counted))
+    }
+
+    /// Adds another's shares, `sign` times.
+    pub(crate) fn add(&mut self, other: &Self, sign: i128) {
+        for (tenant, theirs) in &other.shares {
+            let share = self.shares.entry(*tenant).or_default();
+            share.counted = share.counted.saturating_add(theirs.counted.saturating_mul(sign));
+            share.amount += Amount(theirs.amount.0 * sign);
+        }
+    }
+
+    /// So much in its unit; empty where it has none.
+    pub(crate) fn quantity(&self, counted: i128) -> String {
+        let Some(unit) = self.unit else { return String::new() };
+        let size = unit.quantity(counted.unsigned_abs(), self.subject.month());
+        if counted < 0 && size != "0" { format!("-{size}") } else { size }
+    }
+
+    pub(crate) fn read(line: &v1::InvoiceLine, currency: Currency) -> Result<Self, ApiError> {
+        let subject = Subject::read(line)?;
+        let share = |share: &v1::InvoiceShare| {
+            let counted = if share.counted.is_empty() { 0 } else { field(&share.counted)? };
+            Ok((TenantId(share.tenant_id), Share { counted, amount: amount(currency, &share.amount)? }))
+        };
+        Ok(Self {
+            unit: subject.meter().and_then(|meter| Unit::parse(meter, &line.unit)),
+            subject,
+            steps: line.steps.clone(),
+            shares: line.shares.iter().map(share).collect::<Result<_, ApiError>>()?,
+        })
+    }
+
+    /// All of an invoice, in its order.
+    pub(crate) fn read_all(invoice: &v1::Invoice) -> Result<Vec<Self>, ApiError> {
+        let currency = field(&invoice.currency)?;
+        invoice.lines.iter().map(|line| Self::read(line, currency)).collect()
+    }
+
+    /// Without its number.
+    pub(crate) fn write(&self, kind: Kind, currency: Currency) -> v1::InvoiceLine {
+        let counted = |counted: i128| self.unit.map(|_| counted.to_string()).unwrap_or_default();
+        let share = |(tenant, share): (&TenantId, &Share)| v1::InvoiceShare {
+            tenant_id: tenant.0,
+            counted: counted(share.counted),
+            amount: currency.write(share.amount),
+        };
+        let mut line = v1::InvoiceLine {
+            kind: kind.into(),
+            description: self.subject.description(),
+            first_day: self.subject.first.to_string(),
+            last_day: self.subject.last.to_string(),
+            quantity: self.quantity(self.counted()),
+            unit: self.unit.map(|unit| unit.to_string()).unwrap_or_default(),
+            counted: counted(self.counted()),
+            amount: currency.write(self.amount()),
+            steps: self.steps.clone(),
+            shares: self.shares.iter().map(share).collect(),
+            ..Default::default()
+        };
+        match &self.subject.item {
+            Item::Usage(meter, region) => {
+                line.meter = meter.to_string();
+                line.region = region.clone().unwrap_or_default();
+            }
+            Item::Minimum => {}
+            Item::Commitment(name) | Item::Credit(name) => line.name.clone_from(name),
+        }
+        if kind != self.subject.kind() {
+            line.set_changes(self.subject.kind());
+        }
+        if kind == Kind::Adjustment {
+            line.description = format!("Adjustment for {}: {}", self.subject.month(), line.description);
+        }
+        line
+    }
+}

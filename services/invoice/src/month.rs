@@ -1,0 +1,55 @@
+//! One month of one organisation by one card: its lines, and each tenant's share of them.
+
+use std::collections::BTreeMap;
+
+use meridian_rating::{
+    Amount, Card, Carried, Charge, Counted, Item, Month, MonthUsage, RateError, Terms, split,
+};
+use meridian_types::TenantId;
+
+use crate::account::Used;
+use crate::line::{Line, NO_TENANT, Share, Subject};
+
+/// Usage is shared by what each tenant used of it; a minimum, a commitment and credits by what each owes before them.
+pub(crate) fn lines(
+    card: &Card,
+    month: Month,
+    used: &[Used],
+    terms: Terms,
+    carried: &mut Carried,
+) -> Result<Vec<Line>, RateError> {
+    let mut usage = MonthUsage::new(month);
+    for one in used {
+        one.days().for_each(|(day, counted)| usage.add(one.meter, &one.region, day, counted));
+    }
+    let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
+    let line = |Charge { item, first, last, used: metered, amount, steps }| {
+        let subject = Subject { item, first, last };
+        let mut weights: BTreeMap<TenantId, Counted> = BTreeMap::new();
+        if metered.is_some() {
+            for one in used {
+                let counted = one.within(&subject, card);
+                if counted > 0 {
+                    *weights.entry(one.tenant).or_default() += counted;
+                }
+            }
+        } else {
+            weights.extend(owed.iter().map(|(tenant, owed)| (*tenant, owed.weight())));
+            if weights.is_empty() {
+                weights.insert(NO_TENANT, 1);
+            }
+        }
+        let parts = split(amount, &Vec::from_iter(weights.values().copied()));
+        let mut shares = BTreeMap::new();
+        for ((tenant, weight), amount) in weights.into_iter().zip(parts) {
+            *owed.entry(tenant).or_default() += amount;
+            if matches!(subject.item, Item::Usage(..)) {
+                shares.insert(tenant, Share { counted: weight.try_into().unwrap_or(i128::MAX), amount });
+            } else if amount != Amount::ZERO {
+                shares.insert(tenant, Share { counted: 0, amount });
+            }
+        }
+        Line { subject, unit: metered.map(|(_, unit)| unit), steps, shares }
+    };
+    Ok(card.rate(&usage, terms, carried)?.into_iter().map(line).collect())
+}

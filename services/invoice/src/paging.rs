@@ -1,0 +1,26 @@
+//! Which rows of a long answer are asked for. A token is the number of the first.
+
+use std::ops::Range;
+
+use meridian_wire::{ApiError, Reason};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Page(pub(crate) Range<usize>);
+
+impl Page {
+    pub(crate) fn new(size: u32, token: &str) -> Result<Self, ApiError> {
+        let first: usize = if token.is_empty() { Ok(0) } else { token.parse() }.map_err(|_| {
+            ApiError::new(
+                Reason::InvalidArgument,
+                "page_token is none that an answer gave; begin without one",
+            )
+        })?;
+        let size = if size == 0 { 1_000 } else { size.min(10_000) as usize };
+        Ok(Self(first..first.saturating_add(size)))
+    }
+
+    /// Of the next page, where there are so many rows. Empty: this is the last.
+    pub(crate) fn next_token(&self, rows: usize) -> String {
+        if self.0.end < rows { self.0.end.to_string() } else { String::new() }
+    }
+}

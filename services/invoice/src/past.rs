@@ -1,0 +1,145 @@
+//! What the months before one leave for it: credits that are taken, what is spent of a commitment, and adjustments.
+//!
+//! Each month is rated again as it is known now, and compared with all that invoices have billed for it. So whenever months are sealed,
+//! and however late usage comes, invoices sum to what they would have been had all been known.
+
+use std::collections::BTreeMap;
+
+use meridian_rating::{Amount, Carried, Currency, Month, RateError, Terms};
+use meridian_wire::ApiError;
+
+use crate::account::Account;
+use crate::left::MonthsLeft;
+use crate::line::{Line, Share, Subject, field};
+use crate::month;
+
+/// Lines by their month, and by what they are for.
+pub(crate) type Billed = BTreeMap<Month, BTreeMap<(Currency, Subject), Line>>;
+
+pub(crate) struct Past {
+    pub(crate) carried: Carried,
+    /// What billed months still owe, in their order.
+    pub(crate) adjustments: Vec<(Currency, Line)>,
+    /// Months after the last billed one that need an invoice, each with what keeps it from being rated.
+    pub(crate) open: Vec<(Month, Option<ApiError>)>,
+}
+
+/// What an organisation's invoices have billed. Credit notes are left out: what they forgive is not asked for again.
+pub(crate) fn billed(account: &Account) -> Result<Billed, ApiError> {
+    let mut billed = Billed::new();
+    for invoice in account.invoices() {
+        let currency = field(&invoice.currency)?;
+        for line in Line::read_all(invoice)? {
+            let of_month = billed.entry(line.subject.month()).or_default();
+            of_month
+                .entry((currency, line.subject.clone()))
+                .and_modify(|sum| sum.add(&line, 1))
+                .or_insert(line);
+        }
+    }
+    Ok(billed)
+}
+
+/// What no invoice has billed yet of these months before `end`, by currency.
+pub(crate) fn owed(
+    account: &Account,
+    end: Month,
+    is_asked: impl Fn(Month) -> bool,
+) -> Result<BTreeMap<Currency, Amount>, ApiError> {
+    let mut owed: BTreeMap<Currency, Amount> = BTreeMap::new();
+    for (currency, line) in Past::before(account, end)?.adjustments {
+        if is_asked(line.subject.month()) {
+            *owed.entry(currency).or_default() += line.amount();
+        }
+    }
+    owed.retain(|_, amount| *amount != Amount::ZERO);
+    Ok(owed)
+}
+
+impl Past {
+    pub(crate) fn before(account: &Account, end: Month) -> Result<Self, ApiError> {
+        let mut past = Self { carried: Carried::default(), adjustments: Vec::new(), open: Vec::new() };
+        let (mut billed, last_billed) = (billed(account)?, account.last_billed());
+        let mut month = account.first;
+        while month < end && Some(month) <= last_billed {
+            past.rate_again(account, month, end, billed.remove(&month).unwrap_or_default())?;
+            month = month.next();
+        }
+        if past.adjustments.iter().any(|(_, line)| line.amount() < Amount::ZERO) {
+            MonthsLeft::of(account)?.limit(&mut past.adjustments);
+        }
+        while month < end {
+            past.rate_open(account, month);
+            month = month.next();
+        }
+        Ok(past)
+    }
+
+    /// Takes the adjustments that go on an invoice in that currency.
+    pub(crate) fn take(&mut self, currency: Currency) -> Vec<Line> {
+        self.adjustments.extract_if(.., |(theirs, _)| *theirs == currency).map(|(_, line)| line).collect()
+    }
+
+    fn rate_open(&mut self, account: &Account, month: Month) {
+        let Ok(prices) = account.prices(month) else { return };
+        match month::lines(prices.card, month, &account.used(month), account.terms(month), &mut self.carried)
+        {
+            Ok(lines) if self.take(prices.card.currency()).is_empty() && lines.is_empty() => {}
+            Ok(_) => self.open.push((month, None)),
+            Err(error) => self.open.push((month, Some(account.unrated(&prices, &error)))),
+        }
+    }
+
+    fn rate_again(
+        &mut self,
+        account: &Account,
+        month: Month,
+        end: Month,
+        mut billed: BTreeMap<(Currency, Subject), Line>,
+    ) -> Result<(), ApiError> {
+        let used = account.used(month);
+        // A month that was passed over had nothing to bill, no minimum either.
+        let terms = if account.invoice(month).is_some() { account.terms(month) } else { Terms::UsageOnly };
+        if terms == Terms::UsageOnly && used.is_empty() && billed.is_empty() {
+            return Ok(());
+        }
+        // A version never changes. Where it lacks a day that has usage now, only a later one can have it.
+        let mut prices = account.billed_prices(month)?;
+        let mut rated = month::lines(prices.card, month, &used, terms, &mut self.carried);
+        for later in [month, end] {
+            if let Err(RateError::Uncovered { .. }) = rated
+                && let Ok(later) = account.prices(later)
+                && later.card.currency() == prices.card.currency()
+            {
+                prices = later;
+                rated = month::lines(prices.card, month, &used, terms, &mut self.carried);
+            }
+        }
+        let currency = prices.card.currency();
+        for line in rated.map_err(|error| account.unrated(&prices, &error))? {
+            let before = billed.remove(&(currency, line.subject.clone()));
+            self.adjust(currency, line, before.as_ref());
+        }
+        for ((currency, _), before) in billed {
+            self.adjust(
+                currency,
+                Line { steps: Vec::new(), shares: BTreeMap::new(), ..before.clone() },
+                Some(&before),
+            );
+        }
+        Ok(())
+    }
+
+    fn adjust(&mut self, currency: Currency, mut line: Line, before: Option<&Line>) {
+        let (now, then) = (line.amount(), before.map_or(Amount::ZERO, Line::amount));
+        if let Some(before) = before {
+            line.add(before, -1);
+        }
+        line.shares.retain(|_, share| *share != Share::default());
+        if !line.shares.is_empty() {
+            let (now, then) = (currency.write(now), currency.write(then));
+            line.steps.push(format!("{now} for all that is known now, less {then} that was billed"));
+            self.adjustments.push((currency, line));
+        }
+    }
+}

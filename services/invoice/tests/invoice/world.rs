@@ -1,0 +1,322 @@
+//! A cluster of two regions, as far as its stream system/usage shows it.
+
+use meridian_invoice::{credit_note, draft, is_due, seal};
+use meridian_ledger::{Booked, Books};
+use meridian_rating::{Day, Month};
+use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
+use meridian_wire::v1::billing_fact::Fact;
+use meridian_wire::v1::usage_frame::Frame;
+use meridian_wire::{ApiError, Message as _, v1};
+
+pub const US: usize = 0;
+pub const EU: usize = 1;
+const HOUR: u64 = 3_600_000;
+
+/// Tenants 2, 3 and 4. Each has the streams `a` and `b`, with ten times its id and one more.
+pub const SHOP: u32 = 2;
+pub const SEARCH: u32 = 3;
+pub const LAB: u32 = 4;
+const TENANTS: [(u32, &str); 3] = [(SHOP, "shop"), (SEARCH, "search"), (LAB, "lab")];
+
+/// A request costs a cent, and so does a byte that is published.
+pub const CENTS: &str = r#"
+currency = "USD"
+[[period]]
+from = 2026-01-01
+[[period.price]]
+meter = "ingress"
+unit = "B"
+price = 0.01
+[[period.price]]
+meter = "requests"
+unit = "request"
+price = 0.01
+"#;
+
+/// All that a card can say, in small numbers.
+pub const RICH: &str = r#"
+currency = "EUR"
+issuer = "Platform team"
+[[period]]
+from = 2026-01-01
+minimum = 5
+[[period.price]]
+meter = "requests"
+unit = "request"
+free = 10
+model = "graduated"
+tiers = [{ up_to = 100, price = 0.0333 }, { price = 0.0171, flat = 1 }]
+[[period.price]]
+meter = "requests"
+region = "eu"
+unit = "request"
+model = "volume"
+tiers = [{ up_to = 100, price = 0.05 }, { price = 0.011 }]
+[[period]]
+from = 2026-01-16
+minimum = 5
+[[period.price]]
+meter = "requests"
+unit = "request"
+model = "package"
+size = 30
+price = 0.7
+[[period.price]]
+meter = "ingress"
+unit = "kB"
+price = 1.25
+[[commitment]]
+name = "winter"
+from = 2026-01-01
+until = 2026-02-28
+amount = 20
+[[credit]]
+name = "welcome"
+from = 2026-01-01
+until = 2026-02-28
+amount = 7
+"#;
+
+pub fn month(text: &str) -> Month {
+    format!("2026-{text}").parse().unwrap()
+}
+
+/// When a day of 2026 begins.
+pub fn time(day: &str) -> Timestamp {
+    format!("2026-{day}").parse::<Day>().unwrap().start()
+}
+
+fn origin(region: usize) -> Origin {
+    Origin { region: RegionId(region as u16 + 1), incarnation: Incarnation(1) }
+}
+
+/// Its first tenant is of team red, its second of team blue, and a third of none.
+pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Organisation {
+    let tenant = |(at, id): (usize, &u32)| v1::OrganisationTenant {
+        id: *id,
+        name: TENANTS[*id as usize - 2].1.to_owned(),
+        labels: ["red", "blue"]
+            .get(at)
+            .map(|team| ("team".to_owned(), (*team).to_owned()))
+            .into_iter()
+            .collect(),
+    };
+    v1::Organisation {
+        id,
+        name: name.to_owned(),
+        rate_card: card.to_owned(),
+        tenants: tenants.iter().enumerate().map(tenant).collect(),
+        labels: [("cost-centre".to_owned(), "42".to_owned())].into(),
+        ..Default::default()
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct World {
+    pub books: Books,
+    pub now: Timestamp,
+    lanes: [Vec<Vec<u8>>; 2],
+    reports: [u64; 2],
+    published: [u64; 5],
+    facts: u64,
+    cards: std::collections::BTreeMap<String, u64>,
+    numbers: [u64; 2],
+}
+
+impl World {
+    /// On the first of January, organisation 1, acme, has shop and search, and this card as `list`.
+    pub fn new(card: &str) -> Self {
+        let mut world = Self { now: time("01-01"), ..Self::default() };
+        world.fact(Fact::Metering(v1::Metering { since_ms: world.now.0, window_ms: HOUR }));
+        for (id, name) in [(1, "us"), (2, "eu")] {
+            world.fact(Fact::Region(v1::RegionFact { id, name: name.to_owned() }));
+        }
+        for (id, name) in TENANTS {
+            world.fact(Fact::Tenant(v1::TenantFact { id, name: name.to_owned(), deleted: false }));
+            for (more, name) in [(0, "a"), (1, "b")] {
+                let stream = v1::StreamFact {
+                    id: u64::from(id) * 10 + more,
+                    tenant: id,
+                    name: name.to_owned(),
+                    deleted: false,
+                };
+                world.fact(Fact::Stream(stream));
+            }
+        }
+        world.card("list", card);
+        world.put(organisation(1, "acme", "list", &[SHOP, SEARCH]));
+        world.on("01-01");
+        world
+    }
+
+    fn frame(&mut self, region: usize, frame: Frame) {
+        let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
+        self.books.apply(origin(region), Offset(self.lanes[region].len() as u64), &value).unwrap();
+        self.lanes[region].push(value);
+    }
+
+    pub fn fact(&mut self, fact: Fact) {
+        self.facts += 1;
+        let fact = v1::BillingFact { number: self.facts, at_ms: self.now.0, fact: Some(fact) };
+        self.frame(US, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
+    }
+
+    pub fn put(&mut self, organisation: v1::Organisation) {
+        self.fact(Fact::Organisation(organisation));
+    }
+
+    pub fn card(&mut self, name: &str, text: &str) {
+        let version = *self.cards.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
+        self.fact(Fact::RateCard(v1::RateCard {
+            name: name.to_owned(),
+            text: text.to_owned(),
+            version,
+            ..Default::default()
+        }));
+    }
+
+    /// That day begins, and all before it is sealed.
+    pub fn on(&mut self, day: &str) -> &mut Self {
+        self.now = time(day);
+        for region in [US, EU] {
+            let seal = v1::WindowSeal {
+                through_ms: self.now.0,
+                present_ms: self.now.0,
+                window_length_ms: HOUR,
+                ..Default::default()
+            };
+            self.frame(region, Frame::Seal(seal));
+        }
+        self
+    }
+
+    /// A report of requests on a stream in the window that begins then. Ann uses the streams `a`, and Bob the others.
+    pub fn report(&mut self, region: usize, window: Timestamp, stream: u64, requests: u64) -> &mut Self {
+        self.reports[region] += 1;
+        let row = v1::CountedRow {
+            tenant: (stream / 10) as u32,
+            stream,
+            principal: 1,
+            requests,
+            ..Default::default()
+        };
+        let counts = v1::NodeCounts {
+            node: region as u32 + 1,
+            boot: 1,
+            number: self.reports[region],
+            window_ms: window.0,
+            at_ms: window.0,
+            rows: vec![row],
+            principals: vec![["key:ann", "key:bob"][stream as usize % 2].to_owned()],
+            ..Default::default()
+        };
+        self.frame(region, Frame::Counts(counts));
+        self
+    }
+
+    /// Requests of now, in us, on the tenant's stream `a`.
+    pub fn requests(&mut self, tenant: u32, requests: u64) -> &mut Self {
+        self.report(US, self.now, u64::from(tenant) * 10, requests)
+    }
+
+    /// Bytes that are published now in us, to the tenant's stream `a`, and not kept.
+    pub fn publish(&mut self, tenant: u32, bytes: u64) -> &mut Self {
+        self.store(tenant, bytes, 0)
+    }
+
+    /// The same, and so much of the stream is kept from now on.
+    pub fn store(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
+        self.published[tenant as usize] += bytes;
+        let (stream, bytes) = (u64::from(tenant) * 10, self.published[tenant as usize]);
+        let readings = v1::ShardReadings {
+            origin: Some(origin(US).into()),
+            node: 1,
+            seq: self.published.iter().sum(),
+            window_ms: self.now.0,
+            at_ms: self.now.0,
+            through_ms: self.now.0,
+            lanes: vec![v1::LaneReading {
+                tenant,
+                stream,
+                end: bytes,
+                bytes,
+                kept_bytes,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        self.frame(US, Frame::Readings(readings));
+        self
+    }
+
+    pub fn draft(&self, id: u64, of: &str) -> v1::Invoice {
+        draft(&self.books, id, month(of)).unwrap()
+    }
+
+    /// Numbers it, as the catalog does.
+    pub fn keep(&mut self, mut invoice: v1::Invoice) -> v1::Invoice {
+        let kind = usize::from(invoice.kind() == v1::invoice::Kind::CreditNote);
+        self.numbers[kind] += 1;
+        invoice.number = format!("{}-{:06}", ["INV", "CN"][kind], self.numbers[kind]);
+        self.fact(Fact::Invoice(invoice.clone()));
+        invoice
+    }
+
+    pub fn seal(&mut self, id: u64, of: &str) -> v1::Invoice {
+        is_due(&self.books, id, month(of)).unwrap();
+        self.keep(seal(self.draft(id, of), self.now, self.now < month(of).end()))
+    }
+
+    pub fn credit(
+        &mut self,
+        invoice: &str,
+        line: u32,
+        amount: &str,
+        reason: &str,
+    ) -> Result<v1::Invoice, ApiError> {
+        let (invoice, amount, reason) = (invoice.to_owned(), amount.to_owned(), reason.to_owned());
+        let note = credit_note(
+            &self.books,
+            &v1::CreateCreditNoteRequest { invoice, line, amount, reason },
+            self.now,
+        )?;
+        Ok(if note.number.is_empty() { self.keep(note) } else { note })
+    }
+
+    /// The books at an invoice's cut, read in another order than the first time.
+    pub fn fold(&self, invoice: &v1::Invoice, watch: &mut dyn FnMut(Booked)) -> Books {
+        let mut books = Books::default();
+        for lane in invoice.cut.as_ref().unwrap().lanes.iter().rev() {
+            let origin = meridian_wire::origin(lane.origin.as_ref()).unwrap();
+            for (offset, value) in (0..lane.end).zip(&self.lanes[usize::from(origin.region.0) - 1]) {
+                books.apply_watched(origin, Offset(offset), value, watch).unwrap();
+            }
+        }
+        books
+    }
+}
+
+/// Each line's description and amount.
+pub fn lines(invoice: &v1::Invoice) -> Vec<String> {
+    invoice.lines.iter().map(|line| format!("{} {}", line.description, line.amount)).collect()
+}
+
+/// Each tenant's name and amount.
+pub fn tenants(invoice: &v1::Invoice) -> Vec<String> {
+    invoice.tenants.iter().map(|tenant| format!("{} {}", tenant.name, tenant.amount)).collect()
+}
+
+pub fn cents(amount: &str) -> i64 {
+    amount.replace('.', "").parse().unwrap()
+}
+
+/// Two months by [`RICH`], the second sealed with an adjustment for the first.
+pub fn busy() -> (World, v1::Invoice) {
+    let mut world = World::new(RICH);
+    world.on("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(EU, time("01-05"), 21, 33);
+    world.on("01-20").requests(SHOP, 50).publish(SEARCH, 1_234);
+    world.on("02-01").seal(1, "01");
+    world.on("02-10").requests(SEARCH, 61).publish(SHOP, 777).report(EU, time("01-06"), 31, 17);
+    let invoice = world.on("03-01").seal(1, "02");
+    (world, invoice)
+}

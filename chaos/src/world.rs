@@ -51,6 +51,7 @@ pub struct World {
     dev: Child,
     nodes: BTreeMap<String, Node>,
     order: Vec<String>,
+    environments: BTreeMap<String, Vec<(&'static str, PathBuf)>>,
     _one: MutexGuard<'static, ()>,
 }
 
@@ -176,7 +177,7 @@ impl World {
                 (name, Node { id, region, endpoint, admin, folder, pid: Some(pid), child: None })
             })
         });
-        Self { folder, dev, nodes: nodes.collect(), order, _one: one }
+        Self { folder, dev, nodes: nodes.collect(), order, environments: BTreeMap::new(), _one: one }
     }
 
     /// A node that is to be added to a region: its folder and its configuration, neither formatted nor started. Its name.
@@ -385,11 +386,13 @@ impl World {
     /// It runs already, or cannot be started.
     pub fn launch(&mut self, region: &str) {
         let config = self.config(region);
+        let environment = self.environments.get(region).cloned().unwrap_or_default();
         let node = self.node_mut(region);
         assert!(node.pid.is_none(), "{region} runs already");
         let log = OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
         let log = log.expect("a node's log can be written");
         let child = Command::new(meridian())
+            .envs(environment)
             .arg("serve")
             .arg("--config")
             .arg(config)
@@ -447,6 +450,11 @@ impl World {
     /// It cannot be read or written.
     pub fn edit_config(&self, region: &str, change: impl FnOnce(&mut toml::Table)) {
         edit_config(&self.config(region), &self.config(region), change);
+    }
+
+    /// Gives a node's process these variables, from its next start on.
+    pub fn set_environment(&mut self, node: &str, variables: Vec<(&'static str, PathBuf)>) {
+        self.environments.insert(node.to_owned(), variables);
     }
 
     /// Writes a changed configuration beside a node's own, under another name.

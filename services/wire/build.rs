@@ -5,8 +5,15 @@ use std::path::PathBuf;
 use prost::Message as _;
 
 /// The files with the services of the client listener.
-const CLIENTS: [&str; 6] =
-    ["access.proto", "cluster.proto", "events.proto", "groups.proto", "queues.proto", "streams.proto"];
+const CLIENTS: [&str; 7] = [
+    "access.proto",
+    "billing.proto",
+    "cluster.proto",
+    "events.proto",
+    "groups.proto",
+    "queues.proto",
+    "streams.proto",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Asked at run time: a build folder shared by several checkouts may hold a script that another one compiled.

@@ -6,6 +6,9 @@ use serde_json::Value;
 /// The stream of the tenant `system` that holds them.
 pub const AUDIT_STREAM: &str = "audit";
 
+/// The other stream of that tenant: all that bills are computed from.
+pub const USAGE_STREAM: &str = "usage";
+
 /// How far a call was. Each event says all that is known by then, so that it can be read alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -17,6 +17,10 @@ pub enum Scope {
     Grant,
     /// Each row of the answer: what the caller may not see is left out.
     Rows,
+    /// The cluster; but an organisation's owners need no permission for what is of that one.
+    Owned,
+    /// The same, nor does who may view a tenant for what is of that one.
+    Used,
 }
 
 /// What a call needs.
@@ -73,8 +77,8 @@ const fn change(path: &'static str, permission: Permission, scope: Scope) -> Cal
     Call { path, needs: Needs::Permission(permission, scope), is_change: true }
 }
 
-use Permission::{Consume, ManageAccess, ManageStreams, Operate, Publish, View};
-use Scope::{Cluster, Grant, Group, Rows, Stream, Tenant};
+use Permission::{Consume, ManageAccess, ManageBilling, ManageStreams, Operate, Publish, View};
+use Scope::{Cluster, Grant, Group, Owned, Rows, Stream, Tenant, Used};
 
 /// Every call of the client listener but those of health and reflection, which say nothing of the cluster.
 pub const CALLS: &[Call] = &[
@@ -135,6 +139,29 @@ pub const CALLS: &[Call] = &[
     change("/meridian.v1.AccessService/CreateGrant", ManageAccess, Grant),
     call("/meridian.v1.AccessService/ListGrants", ManageAccess, Rows),
     change("/meridian.v1.AccessService/DeleteGrant", ManageAccess, Grant),
+    change("/meridian.v1.BillingService/StartMetering", ManageBilling, Cluster),
+    named("/meridian.v1.BillingService/GetMetering"),
+    change("/meridian.v1.BillingService/PutOrganisation", ManageBilling, Cluster),
+    call("/meridian.v1.BillingService/ListOrganisations", ManageBilling, Owned),
+    change("/meridian.v1.BillingService/DeleteOrganisation", ManageBilling, Cluster),
+    change("/meridian.v1.BillingService/PutQuota", ManageBilling, Cluster),
+    call("/meridian.v1.BillingService/ListQuotas", ManageBilling, Used),
+    change("/meridian.v1.BillingService/DeleteQuota", ManageBilling, Cluster),
+    change("/meridian.v1.BillingService/PutBudget", ManageBilling, Owned),
+    call("/meridian.v1.BillingService/ListBudgets", ManageBilling, Owned),
+    change("/meridian.v1.BillingService/DeleteBudget", ManageBilling, Owned),
+    change("/meridian.v1.BillingService/PutRateCard", ManageBilling, Cluster),
+    call("/meridian.v1.BillingService/ListRateCards", ManageBilling, Owned),
+    change("/meridian.v1.BillingService/DeleteRateCard", ManageBilling, Cluster),
+    call("/meridian.v1.BillingService/GetUsage", ManageBilling, Used),
+    call("/meridian.v1.BillingService/GetCost", ManageBilling, Owned),
+    call("/meridian.v1.BillingService/GetInvoice", ManageBilling, Owned),
+    call("/meridian.v1.BillingService/ListInvoices", ManageBilling, Owned),
+    change("/meridian.v1.BillingService/SealInvoices", ManageBilling, Cluster),
+    change("/meridian.v1.BillingService/CreateCreditNote", ManageBilling, Cluster),
+    call("/meridian.v1.BillingService/CheckInvoice", ManageBilling, Owned),
+    call("/meridian.v1.BillingService/ListLineFrames", ManageBilling, Owned),
+    call("/meridian.v1.BillingService/GetReconciliation", ManageBilling, Cluster),
 ];
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use meridian_types::{StreamName, TenantName};
 
 use crate::name_tree::NameTree;
 use crate::permission::{Permission, Role, Roles};
-use crate::{PrincipalName, Resource};
+use crate::{PrincipalName, Resource, USAGE_STREAM};
 
 /// A role for a principal on something.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,26 +21,34 @@ pub struct Grant {
     pub role: Role,
 }
 
-/// A role that has no meaning on a single consumer group.
+/// A role that has no meaning on what the grant is for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{role} cannot be granted on a consumer group, which is only read: grant consumer or viewer on {group}, or {role} on its stream"
-)]
-pub struct NotOnGroup {
-    role: Role,
-    group: Resource,
+pub enum Misplaced {
+    /// On a single consumer group.
+    #[error(
+        "{0} cannot be granted on a consumer group, which is only read: grant consumer or viewer on {1}, or {0} on its stream"
+    )]
+    OnGroup(Role, Resource),
+    /// Billing on less than all.
+    #[error(
+        "billing is granted on `cluster` alone; who is to see the bills of one organisation is made an owner of that"
+    )]
+    Billing,
 }
 
 impl Grant {
     /// Refuses a role that is not for what the grant is on.
     ///
     /// # Errors
-    /// [`NotOnGroup`] says which ones are.
-    pub fn check(&self) -> Result<(), NotOnGroup> {
+    /// [`Misplaced`] says which ones are.
+    pub fn check(&self) -> Result<(), Misplaced> {
+        if self.role == Role::Billing && self.resource != Resource::Cluster {
+            return Err(Misplaced::Billing);
+        }
         if !self.resource.is_group() || self.role.permissions().iter().all(|one| is_for_groups(*one)) {
             return Ok(());
         }
-        Err(NotOnGroup { role: self.role, group: self.resource.clone() })
+        Err(Misplaced::OnGroup(self.role, self.resource.clone()))
     }
 }
 
@@ -113,6 +121,12 @@ impl Denied {
 fn needed(permission: Permission, resource: &Resource) -> Option<Permission> {
     let is_system = resource.tenant().is_some_and(TenantName::is_system);
     if is_system { permission.in_system() } else { Some(permission) }
+}
+
+/// Whether it is the stream of usage, or a group of it.
+fn is_usage(resource: &Resource) -> bool {
+    matches!(resource, Resource::Stream(tenant, stream) | Resource::Group(tenant, stream, _)
+        if tenant.is_system() && stream.as_str() == USAGE_STREAM)
 }
 
 /// All grants. Cheap to clone, however many: versions share what did not change.
@@ -251,8 +265,13 @@ impl Grants {
         if needed.is_some_and(has) {
             return Ok(());
         }
+        let bills = |own: &OfPrincipal| own.roles_over(&Resource::Cluster).allow(Permission::ManageBilling);
+        if permission == Permission::Consume && is_usage(resource) && own.is_some_and(bills) {
+            return Ok(());
+        }
         let permission = needed.unwrap_or(permission);
         let resource = match resource {
+            _ if permission == Permission::ManageBilling => Resource::Cluster,
             // A grant on the group alone would not do.
             Resource::Group(tenant, stream, _) if !is_for_groups(permission) => {
                 Resource::Stream(tenant.clone(), stream.clone())
@@ -455,7 +474,7 @@ mod tests {
     fn a_group_is_granted_to_be_read_and_for_nothing_else() {
         for role in Role::ALL {
             let on = |resource: &str| grant(&format!("service:a {role} {resource}")).check();
-            assert_eq!(on("default/orders"), Ok(()));
+            assert_eq!(on("default/orders").is_ok(), *role != Role::Billing);
             assert_eq!(
                 on("default/orders@billing").is_ok(),
                 [Role::Viewer, Role::Consumer].contains(role),
@@ -495,6 +514,30 @@ mod tests {
         );
         assert_eq!(denied(Publish).smallest_role(), None);
         assert!(denied(Publish).to_string().contains("nobody has"));
+    }
+
+    #[test]
+    fn who_bills_sees_all_and_reads_usage_alone() {
+        use Permission::{Audit, Consume, ManageBilling, Publish, View};
+        let all = grants(&["user:fin billing cluster", "user:aud auditor cluster", "user:own owner shop/*"]);
+        for (who, what, on, expected) in [
+            ("user:fin", ManageBilling, "cluster", true),
+            ("user:fin", View, "shop/*", true),
+            ("user:fin", Consume, "system/usage", true),
+            ("user:fin", Consume, "system/usage@sink", true),
+            ("user:fin", Publish, "system/usage", false),
+            ("user:fin", Consume, "system/audit", false),
+            ("user:fin", Audit, "system/audit", false),
+            ("user:fin", Consume, "shop/usage", false),
+            ("user:aud", Consume, "system/usage", true),
+            ("user:aud", ManageBilling, "cluster", false),
+            ("user:own", ManageBilling, "cluster", false),
+            ("user:own", Consume, "system/usage", false),
+        ] {
+            assert_eq!(may(&all, who, what, on), expected, "{who} {what} {on}");
+        }
+        assert_eq!(grant("user:fin billing cluster").check(), Ok(()));
+        assert_eq!(grant("user:fin billing shop/*").check(), Err(Misplaced::Billing));
     }
 
     #[test]

@@ -14,9 +14,9 @@ mod resource;
 mod scram;
 mod session;
 
-pub use audit::{AUDIT_STREAM, AuditEvent, AuditStage};
+pub use audit::{AUDIT_STREAM, AuditEvent, AuditStage, USAGE_STREAM};
 pub use calls::{CALLS, Call, Needs, Scope, needs_of};
-pub use grants::{Denied, Grant, GrantError, Grants, NotOnGroup};
+pub use grants::{Denied, Grant, GrantError, Grants, Misplaced};
 pub use key::{ApiKey, KeyError, KeyHash, KeyId, KeyRefused, StoredKey, without_secrets};
 pub use name::{Kind, PrincipalError, PrincipalName};
 pub use permission::{Permission, Role, Unknown};

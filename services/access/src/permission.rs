@@ -66,6 +66,8 @@ words! {
         ManageAccess = "manage-access",
         /// Read who changed what, and who was refused.
         Audit = "audit",
+        /// Organisations, quotas, budgets, prices and invoices; read the stream of usage.
+        ManageBilling = "manage-billing",
     }
 }
 
@@ -80,19 +82,21 @@ words! {
         Consumer = "consumer",
         /// Publishes and reads, and makes the streams for it.
         Developer = "developer",
-        /// Keeps the cluster running, and reads no events but those of the audit stream.
+        /// Keeps the cluster running, and reads no events but those of the cluster's own streams.
         Operator = "operator",
-        /// Sees, and reads the audit stream.
+        /// Sees, and reads the cluster's own streams: audit and usage.
         Auditor = "auditor",
         /// All of it.
         Owner = "owner",
+        /// Sees, and bills. On the cluster alone.
+        Billing = "billing",
     }
 }
 
 impl Role {
     /// What it allows.
     pub const fn permissions(self) -> &'static [Permission] {
-        use Permission::{Audit, Consume, ManageStreams, Operate, Publish, View};
+        use Permission::{Audit, Consume, ManageBilling, ManageStreams, Operate, Publish, View};
         match self {
             Self::Viewer => &[View],
             Self::Publisher => &[View, Publish],
@@ -101,6 +105,7 @@ impl Role {
             Self::Operator => &[View, Operate, Audit],
             Self::Auditor => &[View, Audit],
             Self::Owner => Permission::ALL,
+            Self::Billing => &[View, ManageBilling],
         }
     }
 
@@ -121,7 +126,7 @@ impl Permission {
     pub(crate) const fn in_system(self) -> Option<Self> {
         match self {
             Self::Consume => Some(Self::Audit),
-            Self::View | Self::ManageAccess | Self::Audit => Some(self),
+            Self::View | Self::ManageAccess | Self::Audit | Self::ManageBilling => Some(self),
             Self::Publish | Self::ManageStreams | Self::Operate => None,
         }
     }
@@ -172,7 +177,10 @@ mod tests {
     #[test]
     fn a_refusal_proposes_the_least_that_would_do() {
         let least: Vec<_> = Permission::ALL.iter().map(|one| Role::smallest_with(*one).as_str()).collect();
-        assert_eq!(least, ["viewer", "publisher", "consumer", "developer", "operator", "owner", "auditor"]);
+        assert_eq!(
+            least,
+            ["viewer", "publisher", "consumer", "developer", "operator", "owner", "auditor", "billing"]
+        );
     }
 
     #[test]

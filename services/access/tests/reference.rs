@@ -8,7 +8,7 @@ const HEAD: &str = "\
 <!-- Made by `MERIDIAN_BLESS=1 cargo test -p meridian-access --test reference` from services/access/src: change it there. -->
 
 [Security](../security.md) says how to grant them. Reading a stream of the tenant `system` takes `audit` in place of `consume`; nobody
-publishes to one or changes it. Each call that is *recorded* leaves events in the [audit stream](../audit.md); so does every refusal.
+publishes to one or changes it. `manage-billing` reads `system/usage` too. Each call that is *recorded* leaves events in the [audit stream](../audit.md); so does every refusal.
 
 ";
 
@@ -42,6 +42,10 @@ fn calls() -> String {
                     Scope::Group => "the group",
                     Scope::Grant => "what the grant is for",
                     Scope::Rows => "each row; others are left out",
+                    Scope::Owned => "the cluster; an organisation's owners need none for what is of it",
+                    Scope::Used => {
+                        "the cluster; an organisation's owners and a tenant's viewers need none for what is of it"
+                    }
                 },
             ),
         };

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{Catalog, Change, Command, Outcome};
+use meridian_metadata::catalog::{Catalog, Change, Command, Outcome, Refusal};
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::metrics::QuotaLabel;
 
 /// Shorter than callers are patient, so that they hear why nothing happens; they try again all the same.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -23,12 +24,21 @@ impl Gateway {
     pub(crate) async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
         let command = Command::new(self.clock().now(), change);
         match self.catalog().propose(command, PROPOSE_WITHIN).await {
-            Ok(reply) => Ok(reply?),
+            Ok(reply) => Ok(reply.inspect_err(|refusal| self.count_used_up(refusal))?),
             Err(error) => Err(ApiError::new(
                 Reason::CatalogUnavailable,
                 format!("the catalog cannot be changed now: {error}; publishing and reading go on"),
             )
             .retry_after(Duration::from_secs(1))),
+        }
+    }
+
+    /// The catalog keeps two of the quotas, and has no metrics.
+    fn count_used_up(&self, refusal: &Refusal) {
+        let named = refusal.details.get("quota").map(String::as_str);
+        let quota = ["streams", "partitions"].into_iter().find(|quota| named == Some(quota));
+        if let Some((subject, quota)) = refusal.details.get("subject").cloned().zip(quota) {
+            self.metrics().quota_limited.get_or_create(&QuotaLabel { subject, quota }).inc();
         }
     }
 

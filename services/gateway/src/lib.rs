@@ -7,6 +7,7 @@
 mod access;
 mod admission;
 mod audit;
+mod billing;
 mod browser_calls;
 mod catalog_changes;
 mod coordination;
@@ -16,23 +17,27 @@ mod groups;
 mod guests;
 mod metrics;
 mod operate;
+mod own_events;
 mod publish;
+mod quotas;
 mod region;
 mod routes;
 mod streams;
 mod subscribe;
 mod transport;
+mod usage;
 pub mod world;
 
 pub use admission::credentials::admit_operator;
 pub use browser_calls::BrowserCalls;
 pub use coordination::memory::GROUPS_BEYOND_LIMIT;
 pub use gateway::audience::SHARED_ANSWER_BYTES;
-pub use gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, DIGEST_BYTES, OPENED_BYTES};
+pub use gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, DIGEST_BYTES, OPENED_BYTES, USAGE_BYTES};
+pub use gateway::quota_table::HELD_BACK_BYTES;
 pub use gateway::stream_counts::name_of_stream;
 pub use gateway::surroundings::Surroundings;
 pub use gateway::{Environment, Gateway, GatewayConfig, GatewayParts};
-pub use guests::{Arrival, GivenLane, Guest, Guests, LaneExtent, LanePart, arrivals};
+pub use guests::{Arrival, GivenLane, Guest, Guests, LaneExtent, LanePart, Traffic, arrivals};
 pub use metrics::{
     CertificateLabel, ListenerLabel, MetricRow, Metrics, SetCounter, TraceLabel, list_metrics,
 };

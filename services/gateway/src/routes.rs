@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use meridian_wire::v1::access_service_server::AccessServiceServer;
+use meridian_wire::v1::billing_service_server::BillingServiceServer;
 use meridian_wire::v1::event_service_server::EventServiceServer;
 use meridian_wire::v1::group_service_server::GroupServiceServer;
 use meridian_wire::v1::queue_service_server::QueueServiceServer;
@@ -15,6 +16,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::access::access_service::AccessApi;
 use crate::admission::door::Door;
+use crate::billing::billing_service::BillingApi;
 use crate::event_service::Events;
 use crate::gateway::Gateway;
 use crate::groups::group_service::Groups;
@@ -24,7 +26,7 @@ use crate::streams::stream_service::Streams;
 use crate::transport::call_limits::MESSAGE_BYTES;
 
 /// Names for health checks; the first is the whole server.
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 11] = [
     "",
     v1::event_service_server::SERVICE_NAME,
     v1::group_service_server::SERVICE_NAME,
@@ -32,6 +34,7 @@ const SERVICES: [&str; 10] = [
     v1::stream_service_server::SERVICE_NAME,
     v1::cluster_service_server::SERVICE_NAME,
     v1::access_service_server::SERVICE_NAME,
+    v1::billing_service_server::SERVICE_NAME,
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",
     "grpc.reflection.v1alpha.ServerReflection",
@@ -75,6 +78,7 @@ pub async fn routes(gateway: &Gateway) -> Result<(Routes, Health), tonic_reflect
     });
     let streams = Door::new(gateway, |gateway| StreamServiceServer::new(Streams(gateway)));
     let access = Door::new(gateway, |gateway| AccessServiceServer::new(AccessApi(gateway)));
+    let billing = Door::new(gateway, |gateway| BillingServiceServer::new(BillingApi(gateway)));
     let groups = Door::new(gateway, |gateway| GroupServiceServer::new(Groups(gateway)));
     let queues = Door::new(gateway, |gateway| QueueServiceServer::new(Queues(gateway)));
     let routes = Routes::new(health_service)
@@ -85,6 +89,7 @@ pub async fn routes(gateway: &Gateway) -> Result<(Routes, Health), tonic_reflect
         .add_service(queues)
         .add_service(streams)
         .add_service(access)
+        .add_service(billing)
         .add_service(Door::new(gateway, NodeProxy::for_clients));
     Ok((routes.prepare(), health))
 }

@@ -116,6 +116,24 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Resolves once one of these lanes has more than it had at the last call of [`Caller::read`] for it, or a moment later. Dropping it is fine.
     fn until_grown(&self, lanes: &[Wanted]) -> impl Future<Output = ()> + Send;
 
+    /// For how long the client is to send no such request, as it is over a quota.
+    fn throttle(&self, _flow: Flow) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Resolves once its quotas let the client's next such request be read.
+    fn until_turn(&self, _flow: Flow) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
+    /// How many bytes of events its quotas let the client have in a second; none: any number.
+    fn egress_limit(&self) -> Option<u64> {
+        None
+    }
+
+    /// An answer gives the client so many bytes of what [`Caller::read`] has read of a stream.
+    fn count_answered(&self, _stream: StreamId, _bytes: u64) {}
+
     /// The tenant whose streams and groups the client sees: groups of one name in two tenants are two.
     ///
     /// # Errors
@@ -124,6 +142,22 @@ pub trait Caller: Clone + Send + Sync + 'static {
 
     /// The node that looks after a group of this name: all nodes name the same one, but for moments after a change.
     fn coordinator(&self, group: &str) -> Option<NodeId>;
+}
+
+/// Which way a request's events go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    /// The client publishes.
+    In,
+    /// It reads.
+    Out,
+}
+
+impl Flow {
+    /// The `throttle_time_ms` of an answer to a client.
+    pub(crate) fn throttle_ms(self, caller: &impl Caller) -> i32 {
+        i32::try_from(caller.throttle(self).as_millis()).unwrap_or(i32::MAX)
+    }
 }
 
 /// See [`Caller::world`].

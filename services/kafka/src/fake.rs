@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_access::{Proof, Salt, Signature, Verifiers};
@@ -17,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::bus::{
-    Broker, Bus, Caller, Extent, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView, Wanted,
-    World, Writer,
+    Broker, Bus, Caller, Extent, Flow, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView,
+    Wanted, World, Writer,
 };
 
 /// This region's origin.
@@ -65,6 +66,9 @@ struct Everything {
     /// Where groups are looked after that are not here.
     groups_elsewhere: Option<NodeId>,
     creates_topics: bool,
+    /// Until when clients are over their quota on reading.
+    throttled_until: Option<tokio::time::Instant>,
+    answered: Vec<(StreamId, u64)>,
 }
 
 #[derive(Default)]
@@ -197,7 +201,35 @@ impl Bus for FakeBus {
 #[derive(Clone)]
 pub(crate) struct FakeCaller(Arc<State>);
 
+impl FakeBus {
+    /// Clients are over their quota on reading for so long.
+    pub fn throttle_reading(&self, time: Duration) {
+        self.0.world.lock().throttled_until = Some(tokio::time::Instant::now() + time);
+    }
+
+    /// What answers were counted as giving.
+    pub fn answered(&self) -> Vec<(StreamId, u64)> {
+        self.0.world.lock().answered.clone()
+    }
+}
+
 impl Caller for FakeCaller {
+    fn throttle(&self, flow: Flow) -> Duration {
+        let until = self.0.world.lock().throttled_until.filter(|_| flow == Flow::Out);
+        until.map_or(Duration::ZERO, |until| until - tokio::time::Instant::now())
+    }
+
+    async fn until_turn(&self, flow: Flow) {
+        let wait = self.throttle(flow);
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+    }
+
+    fn count_answered(&self, stream: StreamId, bytes: u64) {
+        self.0.world.lock().answered.push((stream, bytes));
+    }
+
     fn check_known(&self) -> Result<(), ApiError> {
         let is_revoked = self.0.is_revoked.load(Ordering::Relaxed);
         if is_revoked { Err(ApiError::new(Reason::Unauthenticated, "the key was revoked")) } else { Ok(()) }

@@ -26,8 +26,8 @@ mod versions;
 mod fake;
 
 pub use bus::{
-    Broker, Bus, Caller, Extent, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView, Wanted,
-    World, Writer,
+    Broker, Bus, Caller, Extent, Flow, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView,
+    Wanted, World, Writer,
 };
 pub use listener::{Settings, serve};
 pub use topics::is_compacted;

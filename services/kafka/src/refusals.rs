@@ -44,6 +44,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         | Reason::ShardUnreachable
         | Reason::NodeUnreachable
         | Reason::Overloaded
+        | Reason::QuotaExceeded
         | Reason::SlowReader => ResponseError::NotLeaderOrFollower,
         Reason::DiskFull | Reason::Damaged => ResponseError::KafkaStorageError,
         // Admin clients look for the controller again, and ask once more.
@@ -51,13 +52,21 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         Reason::CatalogUnavailable | Reason::AuditUnavailable | Reason::DeadlineExceeded => {
             ResponseError::RequestTimedOut
         }
-        Reason::CatalogRefused | Reason::PlacementRefused => ResponseError::PolicyViolation,
+        Reason::CatalogRefused | Reason::PlacementRefused | Reason::QuotaUsedUp => {
+            ResponseError::PolicyViolation
+        }
         Reason::NodeNotFound => ResponseError::BrokerNotAvailable,
         Reason::PeerRefused | Reason::NodeUnknown | Reason::NodeRemoved => {
             ResponseError::ClusterAuthorizationFailed
         }
         Reason::VersionUnsupported => ResponseError::UnsupportedVersion,
-        Reason::Internal => ResponseError::UnknownServerError,
+        // No request of Kafka's is about bills.
+        Reason::Internal
+        | Reason::NotMetered
+        | Reason::BillingNotFound
+        | Reason::BadRateCard
+        | Reason::MonthSealed
+        | Reason::MonthOpen => ResponseError::UnknownServerError,
     }
 }
 

@@ -4,6 +4,9 @@
 use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 
+/// The largest command, unless a machine says otherwise of one.
+pub(crate) const COMMAND_BYTES: usize = 48 * 1024;
+
 /// The state that a group replicates. Commands, replies and snapshots are protobuf, opaque to Raft.
 ///
 /// `apply` and `restore` are functions of their input alone: never a clock, a random number or the order of a hash map,
@@ -17,6 +20,11 @@ pub trait Machine: Clone + Default + Send + Sync + 'static {
     /// # Errors
     /// [`Unsupported`] says why not.
     fn check(command: &[u8]) -> Result<(), Unsupported>;
+
+    /// How large a command of its kind may be. A large one is sent to the other members in a message of its own.
+    fn most_bytes(_command: &[u8]) -> usize {
+        COMMAND_BYTES
+    }
 
     /// Applies a committed command and answers it. A command that is refused changes nothing and is answered with the
     /// reason.

@@ -14,6 +14,7 @@ mod mirror;
 mod peers;
 mod storage;
 mod surroundings;
+mod usage_reports;
 
 use std::sync::{Arc, OnceLock};
 

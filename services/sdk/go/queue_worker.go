@@ -280,6 +280,12 @@ func (s *shift) try(ctx context.Context, p *patience, method string, request, an
 	if ctx.Err() != nil {
 		return nil, false
 	}
+	if refused.Reason == ReasonQuotaExceeded {
+		// No failure, however long it lasts.
+		p.failingSince = time.Time{}
+		sleep(ctx, max(refused.RetryAfter, p.pauses.next()))
+		return refused, false
+	}
 	last := client.judge(node, refused, shown)
 	if barred := client.nodes.shutOut(); barred != nil {
 		return barred, true

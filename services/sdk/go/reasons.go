@@ -56,6 +56,20 @@ const (
 	ReasonOutOfSequence = "OUT_OF_SEQUENCE"
 	// The node takes no more for now.
 	ReasonOverloaded = "OVERLOADED"
+	// A tenant or a principal is at one of its quotas. `quota`, `limit` and `excess` say which, and by how much.
+	ReasonQuotaExceeded = "QUOTA_EXCEEDED"
+	// A tenant has as many streams, partitions, stored or mirrored bytes as its quota allows. Waiting a moment does not help.
+	ReasonQuotaUsedUp = "QUOTA_USED_UP"
+	// Usage is not metered.
+	ReasonNotMetered = "NOT_METERED"
+	// No organisation, rate card, invoice or line of that name or number.
+	ReasonBillingNotFound = "BILLING_NOT_FOUND"
+	// A rate card that cannot be read, has a gap or an overlap, or has no price for what is to be billed.
+	ReasonBadRateCard = "BAD_RATE_CARD"
+	// The change concerns a month that is billed.
+	ReasonMonthSealed = "MONTH_SEALED"
+	// The month is not over in all regions, or an earlier one is not billed yet.
+	ReasonMonthOpen = "MONTH_OPEN"
 	// The disk is at its reserve.
 	ReasonDiskFull = "DISK_FULL"
 	// The reader takes nothing; its place is given to others.
@@ -124,6 +138,13 @@ var advice = map[string]string{
 	ReasonProducerExpired:       "Read what is stored, then call `InitProducer` and go on. Sending the batch again under a new id may double it.",
 	ReasonOutOfSequence:         "Send the batches before this one first. Where they were acknowledged, call `InitProducer`.",
 	ReasonOverloaded:            "Send less at once, or raise the setting that the message names.",
+	ReasonQuotaExceeded:         "Send it again after the time that the error names, use less, or have the quota raised with `meridian quota set`.",
+	ReasonQuotaUsedUp:           "Delete or trim what is not needed, or have the quota raised with `meridian quota set`.",
+	ReasonNotMetered:            "Begin with `meridian billing start`.",
+	ReasonBillingNotFound:       "Correct the name; the message says how to list those that there are.",
+	ReasonBadRateCard:           "Correct what the message names; `meridian rate-card check` tries a file.",
+	ReasonMonthSealed:           "Let new prices begin after that month. A sealed invoice is corrected by a credit note.",
+	ReasonMonthOpen:             "Wait for what the message names, or seal the earlier month first.",
 	ReasonDiskFull:              "Make the disk larger, or move shards to nodes with room. Publishing goes on by itself.",
 	ReasonSlowReader:            "Subscribe again from the last cursor, and take events as they come.",
 	ReasonNotLeader:             "Send it again: an election takes a second or two.",

@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use meridian_storage::index::{Fates, Index, IndexError, LaneState, Located, OpenTransaction};
+use meridian_storage::index::{Fates, Index, IndexError, LaneChanges, LaneState, Located, OpenTransaction};
 use meridian_storage::{
     Chain, Frame, FrameHeader, KeptRow, Place, ReadError as VolumeReadError, VolumeReader,
 };
@@ -406,6 +406,19 @@ impl Reader {
     /// The index cannot be read.
     pub fn lanes_of(&self, stream: StreamId) -> Result<Vec<(Lane, LaneState)>, ReadError> {
         Ok(self.index.lanes_of(stream)?)
+    }
+
+    /// All lanes that this node knows, also those of deleted streams: what a lane adds up to stays for ever.
+    ///
+    /// # Errors
+    /// The index cannot be read.
+    pub fn all_lanes(&self) -> Result<Vec<(Lane, LaneState)>, ReadError> {
+        Ok(self.index.all_lanes()?)
+    }
+
+    /// What has happened to lanes lately.
+    pub fn changes(&self) -> &LaneChanges {
+        self.index.changes()
     }
 
     /// The first offset of the first batch with an event at `time` or later; none: all are earlier.

@@ -89,3 +89,14 @@ fn events_behind_a_hole_are_found_by_a_time_that_is_earlier() {
     let at = |time| copy(1).offset_at(lane(), Timestamp(time)).unwrap();
     assert_eq!((at(2), at(5), at(7)), (Some(Offset(10)), Some(Offset(60)), None));
 }
+
+#[test]
+fn who_meters_is_told_which_bytes_never_came_and_which_lanes_were_trimmed() {
+    let index = copy(1);
+    assert_eq!(index.changes().skipped(lane()), Some(30..60));
+    assert_eq!(index.changes().take(SHARD), None);
+    index.trim(lane(), Offset(u64::MAX), Timestamp(100)).unwrap();
+    assert_eq!(index.changes().take(SHARD), Some([lane()].into()));
+    let state = index.lane(lane()).unwrap().unwrap();
+    assert_eq!((state.bytes, state.start), (70, state.end), "what it adds up to stays");
+}

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_access::Resource;
-use meridian_metadata::catalog::StreamRow;
+use meridian_access::{AUDIT_STREAM, Resource, USAGE_STREAM};
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{Principal, StreamId, StreamName, TenantName};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -17,6 +17,21 @@ const BARRIER_WITHIN: Duration = Duration::from_secs(5);
 const NAMED: usize = 20;
 
 impl Gateway {
+    /// Whether the call may do what it is for in an organisation: as one of its owners, or by its permission on the cluster.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED, whether it is there or not.
+    pub(crate) fn may_as_owner(&self, state: &Catalog, organisation: &str) -> Result<(), ApiError> {
+        let row = state.billing().organisation(organisation);
+        if self.principal().zip(row).is_some_and(|(principal, row)| row.is_owned_by(principal)) {
+            return Ok(());
+        }
+        self.may(&Resource::Cluster).map_err(|mut denied| {
+            denied.message += "; or have it made an owner of the organisation";
+            denied
+        })
+    }
+
     /// The principal for a tenant.
     ///
     /// # Errors
@@ -70,7 +85,8 @@ impl Gateway {
         let row = self.catalog().state();
         let tenant = row.tenant_named(&name).ok_or_else(|| {
             let message = if name.is_system() {
-                "there is no audit stream: a cluster has one once its nodes ask who calls (`auth.required`)"
+                "there is no audit stream and none of usage: a cluster has the first once its nodes ask who calls (`auth.required`), and the \
+                 second once it meters (`meridian billing start`)"
                     .to_owned()
             } else {
                 format!("there is no tenant {name}; create it with `meridian tenant create {name}`")
@@ -131,8 +147,9 @@ impl Gateway {
             ApiError::new(
                 Reason::StreamNotFound,
                 format!(
-                    "tenant {} has no stream {name}; create it with `meridian stream create {name}`",
-                    principal.tenant_name
+                    "tenant {} has no stream {name}; {}",
+                    principal.tenant_name,
+                    how_made(&principal, &name)
                 ),
             )
             .with("stream", &name)
@@ -169,6 +186,16 @@ impl Gateway {
         let name = StreamName::new(stream.stream.as_str())
             .map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?;
         Ok((tenant, name))
+    }
+}
+
+/// What to do about a stream that is not there.
+fn how_made(principal: &Principal, name: &StreamName) -> String {
+    match name.as_str() {
+        _ if !principal.tenant_name.is_system() => format!("create it with `meridian stream create {name}`"),
+        AUDIT_STREAM => "there is no audit stream until nodes ask who calls (`auth.required`)".to_owned(),
+        USAGE_STREAM => "usage is not metered until `meridian billing start`".to_owned(),
+        _ => format!("the cluster's own streams are {AUDIT_STREAM} and {USAGE_STREAM}"),
     }
 }
 

@@ -48,7 +48,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Answer {
         let from = request.extensions().get::<Connection>().and_then(Connection::remote_address);
         let gateway = self.gateway.for_call(request.uri().path(), request.headers(), from);
-        match gateway.admit_call(&request) {
+        let admitted = gateway.admit_call(&request);
+        match admitted.and_then(|admitted| admitted.check_unread(request.uri().path()).map(|()| admitted)) {
             Ok(gateway) => gateway.answer_call(request, &self.service),
             Err(error) => Box::pin(std::future::ready(Ok(gateway.refuse_call(error)))),
         }

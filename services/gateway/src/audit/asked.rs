@@ -7,12 +7,13 @@ use meridian_types::{Cursor, StreamId, TenantName};
 use meridian_wire::{ApiError, Reason, decode, v1};
 use serde_json::{Value, json};
 
+use super::asked_billing::{self, AskedBilling};
+use super::asked_lists::along;
+
 /// The longest text that names what a call is about, in characters.
 const NAME: usize = 600;
 /// The most bytes of what else it asks for, as JSON.
 const DETAILS: usize = 8 * 1024;
-/// So many of the things are named that go with another.
-const NAMED: usize = 50;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,6 +37,8 @@ pub(crate) enum PermissionOn {
     Group(Option<v1::StreamRef>, String),
     /// What a grant is for.
     Resource(String),
+    /// The cluster, unless the caller is an owner of this organisation.
+    Organisation(String),
 }
 
 /// What a record tells that its request does not: a key's id alone says nothing to who reads it once the key is gone.
@@ -146,18 +149,6 @@ fn shard(origin: Option<&v1::Origin>, number: u32, catalog: &Catalog) -> String 
     format!("shard {}/{number}", region.map_or("?", |row| row.name.as_str()))
 }
 
-/// What goes along with something that is dropped, as far as there is any.
-fn along<const KINDS: usize>(kinds: [(&str, Vec<String>); KINDS]) -> Value {
-    let mut details = Value::Null;
-    for (kind, mut names) in kinds.into_iter().filter(|(_, names)| !names.is_empty()) {
-        let more = names.len().saturating_sub(NAMED);
-        names.truncate(NAMED);
-        names.extend((more > 0).then(|| format!("and {more} more")));
-        details[kind] = names.into();
-    }
-    details
-}
-
 fn with_account(name: &str, catalog: &Catalog) -> Value {
     let Ok(account) = name.parse::<PrincipalName>() else { return Value::Null };
     let access = catalog.access();
@@ -171,7 +162,9 @@ fn with_tenant(name: &str, catalog: &Catalog) -> Value {
     let Ok(tenant) = name.parse::<TenantName>() else { return Value::Null };
     let grants = catalog.access().grants().iter_after(None);
     let within = grants.filter(|grant| grant.resource.tenant() == Some(&tenant));
-    along([("grants", within.map(|grant| grant.to_string()).collect())])
+    let row = catalog.tenant_named(&tenant).and_then(|row| catalog.billing().organisation_of(row.id));
+    let organisations = row.iter().map(|row| row.organisation.name.clone()).collect();
+    along([("grants", within.map(|grant| grant.to_string()).collect()), ("organisations", organisations)])
 }
 
 fn parts(call: &Call, message: Bytes, known: Known<'_>) -> Result<Parts, ApiError> {
@@ -304,9 +297,15 @@ fn parts(call: &Call, message: Bytes, known: Known<'_>) -> Result<Parts, ApiErro
         }
         "CreateGrant" => of_grant(decode::<v1::CreateGrantRequest>(message)?.grant),
         "DeleteGrant" => of_grant(decode::<v1::DeleteGrantRequest>(message)?.grant),
-        _ => {
-            let message = format!("nobody has said what the record of {} tells: {}", call.name(), file!());
-            return Err(ApiError::new(Reason::Internal, message));
+        method => {
+            let Some(AskedBilling { owned, on, details }) =
+                asked_billing::read(method, message, catalog.billing())?
+            else {
+                let message =
+                    format!("nobody has said what the record of {} tells: {}", call.name(), file!());
+                return Err(ApiError::new(Reason::Internal, message));
+            };
+            (owned.map_or(PermissionOn::Cluster, PermissionOn::Organisation), on, details)
         }
     })
 }
@@ -315,8 +314,8 @@ fn parts(call: &Call, message: Bytes, known: Known<'_>) -> Result<Parts, ApiErro
 mod tests {
     use meridian_access::{ApiKey, CALLS, Grant, Needs, Scope, StoredKey};
     use meridian_metadata::catalog::{
-        AccessChange, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow,
-        ServiceAccountRow, StreamSettings,
+        AccessChange, BillingChange, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow,
+        RegionRow, ServiceAccountRow, StreamSettings,
     };
     use meridian_types::{NodeId, RegionId, RegionName, StreamName, TenantId, Timestamp};
     use meridian_wire::Message;
@@ -372,6 +371,7 @@ mod tests {
                 PermissionOn::Stream(_) => scope == Scope::Stream,
                 PermissionOn::Group(..) => scope == Scope::Group,
                 PermissionOn::Resource(_) => scope == Scope::Grant,
+                PermissionOn::Organisation(_) => scope == Scope::Owned,
             };
             assert!(is_alike, "{}", call.name());
         }
@@ -460,8 +460,38 @@ mod tests {
         );
         let dropped = v1::DeleteTenantRequest { name: "default".to_owned() };
         assert_eq!(read_in(&catalog, "AccessService/DeleteTenant", &dropped).details, Value::Null);
-        let many = (0..NAMED + 2).map(|number| number.to_string()).collect();
-        assert_eq!(along([("keys", many)])["keys"][NAMED], "and 2 more");
+    }
+
+    #[test]
+    fn a_record_of_billing_tells_what_changes_and_a_card_by_its_hash() {
+        let organisation = |tenants: &[(&str, &str)]| {
+            let tenant = |(name, team): &(&str, &str)| v1::OrganisationTenant {
+                name: (*name).to_owned(),
+                labels: [("team".to_owned(), (*team).to_owned())].into(),
+                id: 0,
+            };
+            let tenants = tenants.iter().map(tenant).collect();
+            v1::Organisation { name: "acme".into(), tenants, ..v1::Organisation::default() }
+        };
+        let tenants = ["a", "b", "c"].map(|name| AccessChange::CreateTenant(name.parse().unwrap()));
+        let before = Box::new(organisation(&[("a", "x"), ("b", "x"), ("c", "x")]));
+        let put = BillingChange::PutOrganisation { organisation: before, expected_version: None };
+        let catalog = catalog(tenants.map(Change::ChangeAccess).into_iter().chain([Change::Billing(put)]));
+        let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
+        let put = v1::PutOrganisationRequest { organisation, expected_version: None };
+        let put = read_in(&catalog, "BillingService/PutOrganisation", &put);
+        let told = json!({ "tenants": 3, "tenants_added": ["d"], "tenants_relabelled": ["b"], "tenants_removed": ["c"] });
+        assert_eq!((put.on.as_str(), put.details), ("organisation acme", told));
+
+        let quota = Some(v1::Quota { tenant: "a".into(), streams: Some(0), ..v1::Quota::default() });
+        let put = read("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        assert_eq!((put.on.as_str(), put.details), ("quota of tenant a", json!({ "streams": 0 })));
+
+        let text = "x".repeat(60_000);
+        let told =
+            json!({ "bytes": 60_000, "blake3": blake3::hash(text.as_bytes()).to_string(), "dry_run": false });
+        let card = v1::PutRateCardRequest { name: "list".into(), text, dry_run: false };
+        assert_eq!(read("BillingService/PutRateCard", &card).details, told);
     }
 
     #[test]

@@ -202,6 +202,7 @@ impl Gateway {
                 let (principal, name, group) = self.named_group(stream.as_ref(), group)?;
                 asked.on = format!("{}/{name}@{group}", principal.tenant_name);
             }
+            PermissionOn::Organisation(name) => self.may_as_owner(&state, name)?,
             PermissionOn::Resource(resource) => {
                 let bad = |error: ResourceError| ApiError::new(Reason::InvalidArgument, error.to_string());
                 self.may(&resource.parse::<Resource>().map_err(bad)?)?;

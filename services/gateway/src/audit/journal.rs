@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use meridian_access::{AuditEvent, AuditStage, without_secrets};
-use meridian_batch::{BatchBuilder, Codec, Event};
+use meridian_batch::Event;
 use meridian_metadata::catalog::{AUDIT, AuditChange, Change, Outcome, StreamRow};
 use meridian_types::{Partition, Timestamp};
 use meridian_wire::{ApiError, Reason};
@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use crate::audit::changes::Ended;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
-use crate::publish::batch::{Awaited, batch_error};
 
 /// How long a region may take to store a record that a change waits for: about an election.
 const STORED_WITHIN: Duration = Duration::from_secs(3);
@@ -144,14 +143,7 @@ impl Gateway {
     fn publish_audit(&self, records: Vec<Bytes>, within: Duration) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let row = self.open_audit().await?;
-            let mut batch = BatchBuilder::new(Codec::None);
-            for json in records {
-                batch.push(&event_of(json)).map_err(batch_error)?;
-            }
-            let batch = batch.build().map_err(batch_error)?;
-            let awaited = Awaited { regions: 1, deadline: Instant::now() + within };
-            let batch = self.check_batch(&row, Partition(0), batch, awaited)?;
-            self.finish_publish(self.queue_in_time(batch).await?).await.map(drop)
+            self.publish_own(&row, records.into_iter().map(event_of).collect(), within).await.map(drop)
         })
     }
 

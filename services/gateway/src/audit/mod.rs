@@ -5,5 +5,7 @@
 
 mod answered;
 pub(crate) mod asked;
+mod asked_billing;
+mod asked_lists;
 pub(crate) mod changes;
 pub(crate) mod journal;

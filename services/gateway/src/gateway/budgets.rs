@@ -19,6 +19,9 @@ const LANES_BYTES: u64 = 32 << 20;
 /// The same with the read buffer.
 pub const DIGEST_BYTES: u64 = LANES_BYTES + MESSAGE_BYTES as u64;
 
+/// Memory for metering, but for the books: reports that wait for a second region, and frames that are written and read.
+pub const USAGE_BYTES: u64 = 32 << 20;
+
 /// See the module.
 pub(crate) struct Budgets {
     /// Messages of requests, until the shard is done with them.

@@ -3,6 +3,7 @@
 //! Flows in: the parts that a node is composed of. Flows out: the same, to every service. Must never answer a request.
 
 pub(crate) mod audience;
+pub(crate) mod bookkeeping;
 pub(crate) mod budgets;
 pub(crate) mod busiest_streams;
 pub(crate) mod caller;
@@ -11,12 +12,14 @@ pub(crate) mod gap_holders;
 pub(crate) mod grown_streams;
 pub(crate) mod incoming;
 pub(crate) mod producer_ids;
+pub(crate) mod quota_table;
 pub(crate) mod refusals;
 pub(crate) mod shard_ages;
 pub(crate) mod silent_nodes;
 pub(crate) mod stream_counts;
 pub(crate) mod subscriber_places;
 pub(crate) mod surroundings;
+pub(crate) mod tally;
 pub(crate) mod transaction_log;
 pub(crate) mod unreached_addresses;
 pub(crate) mod used_keys;
@@ -38,6 +41,7 @@ use tokio::sync::watch;
 use tonic::{Response, Status};
 
 use self::audience::Audiences;
+use self::bookkeeping::Bookkeeping;
 use self::budgets::Budgets;
 use self::caller::Caller;
 use self::delivery_turns::DeliveryTurns;
@@ -45,12 +49,14 @@ use self::gap_holders::GapHolders;
 use self::grown_streams::GrownStreams;
 use self::incoming::Incoming;
 use self::producer_ids::ProducerIds;
+use self::quota_table::QuotaTable;
 use self::refusals::Refusals;
 use self::shard_ages::ShardAges;
 use self::silent_nodes::SilentNodes;
 use self::stream_counts::StreamCounts;
 use self::subscriber_places::SubscriberPlaces;
 use self::surroundings::Surroundings;
+use self::tally::Tally;
 use self::transaction_log::TransactionLog;
 use self::unreached_addresses::UnreachedAddresses;
 use self::used_keys::UsedKeys;
@@ -148,6 +154,9 @@ struct Inner {
     coordinators: Coordinators,
     group_outlooks: Outlooks,
     transaction_log: TransactionLog,
+    quota_table: QuotaTable,
+    tally: Tally,
+    bookkeeping: Bookkeeping,
 }
 
 /// The gateway of a node, on whose behalf it acts, and for which call. Cheap to clone.
@@ -187,6 +196,9 @@ impl Gateway {
             coordinators,
             group_outlooks: Outlooks::default(),
             transaction_log: TransactionLog::default(),
+            quota_table: QuotaTable::default(),
+            tally: Tally::default(),
+            bookkeeping: Bookkeeping::default(),
         };
         Self(Arc::new(inner), Caller::Nobody, None)
     }
@@ -353,6 +365,21 @@ impl Gateway {
     /// Where it is said why producers of transactions are refused or fenced.
     pub(crate) fn transaction_log(&self) -> &TransactionLog {
         &self.0.transaction_log
+    }
+
+    /// What is left of each quota at this node.
+    pub(crate) fn quota_table(&self) -> &QuotaTable {
+        &self.0.quota_table
+    }
+
+    /// What callers have used since it was last reported.
+    pub(crate) fn tally(&self) -> &Tally {
+        &self.0.tally
+    }
+
+    /// What this node has read of the usage stream, and has to write to it.
+    pub(crate) fn bookkeeping(&self) -> &Bookkeeping {
+        &self.0.bookkeeping
     }
 
     /// What is noted for the view of the whole cluster.

@@ -31,4 +31,16 @@ pub trait Surroundings: Send + Sync + 'static {
     /// # Errors
     /// The system's.
     fn disk(&self) -> io::Result<DiskUse>;
+
+    /// The reports of usage that an earlier start has saved; empty: none. Blocks.
+    ///
+    /// # Errors
+    /// The system's.
+    fn saved_reports(&self) -> io::Result<Vec<u8>>;
+
+    /// Saves them for the next start, in the place of those. Blocks.
+    ///
+    /// # Errors
+    /// The system's.
+    fn save_reports(&self, reports: &[u8]) -> io::Result<()>;
 }

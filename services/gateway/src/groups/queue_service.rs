@@ -1,10 +1,13 @@
 //! The RPCs of QueueService.
 
+use std::time::Duration;
+
 use meridian_access::{Permission, Resource};
-use meridian_coordination::queue_settings::{check_lease, complete, usual_dead_letters};
+use meridian_coordination::queue_settings::{check_lease, complete, millis, usual_dead_letters};
 use meridian_metadata::catalog::{GROUPS, StreamRow};
 use meridian_types::{StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
@@ -13,6 +16,7 @@ use v1::group_start::From;
 use super::group_service::{Groups, Named, unexpected};
 use super::refusals::invalid;
 use crate::gateway::Gateway;
+use crate::gateway::quota_table::limit::FETCHING;
 
 /// Events that are leased, or settled, at once.
 const EVENTS: usize = 1000;
@@ -80,7 +84,7 @@ impl Queues {
         })
     }
 
-    async fn lease(&self, request: v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
+    async fn lease(&self, mut request: v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
         if request.worker.len() > NAME_BYTES {
             let message =
                 format!("worker has {} bytes; at most {NAME_BYTES} are possible", request.worker.len());
@@ -101,8 +105,17 @@ impl Queues {
         let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
         self.0.check_room(self.0.shard_of_group(&id))?;
         self.0.raise_feature_level(GROUPS).await?;
+        // A worker that is ready to wait for events waits for its quota as well.
+        let (began, patience) = (Instant::now(), Duration::from_millis(request.wait_ms));
+        self.0.until_turn(id.tenant, FETCHING, patience).await?;
+        request.wait_ms = request.wait_ms.saturating_sub(millis(began.elapsed()));
         match self.0.ask_group(&id, Vec::new(), Ask::Receive(request)).await? {
-            Answer::Received(answer) => Ok(answer),
+            Answer::Received(answer) => {
+                let events = answer.events.iter().filter_map(|leased| leased.event.as_ref());
+                let requests = u64::from(!answer.events.is_empty());
+                self.0.count_read((id.tenant, id.stream), events.map(bytes_of).sum(), requests);
+                Ok(answer)
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -145,6 +158,13 @@ impl Queues {
             other => Err(unexpected(&other)),
         }
     }
+}
+
+/// Its key, its value and its headers.
+fn bytes_of(event: &v1::StoredEvent) -> u64 {
+    let length = |part: &Option<bytes::Bytes>| part.as_ref().map_or(0, bytes::Bytes::len);
+    let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();
+    (length(&event.key) + length(&event.value) + headers) as u64
 }
 
 #[tonic::async_trait]

@@ -141,6 +141,11 @@ impl Errand {
         self.gateway.check_still_known().map(|()| &self.gateway)
     }
 
+    /// The same, whether that counts still or not: for its quotas.
+    pub fn gateway(&self) -> &Gateway {
+        &self.gateway
+    }
+
     /// Counts a refusal, and notes it for the audit stream.
     pub fn refused(&self, error: ApiError) -> ApiError {
         self.gateway.for_call(self.path, &HeaderMap::new(), Some(self.from)).refused(&error);

@@ -6,9 +6,11 @@
 mod arrivals;
 mod guest;
 mod publish;
+mod quotas;
 mod read;
 mod transact;
 
 pub use arrivals::{Arrival, arrivals};
 pub use guest::{Guest, Guests};
+pub use quotas::Traffic;
 pub use read::{GivenLane, LaneExtent, LanePart};

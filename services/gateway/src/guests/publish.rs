@@ -8,7 +8,9 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::guest::Guest;
+use crate::gateway::quota_table::limit::PUBLISHING;
 use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
+use crate::quotas::holding::HELD_AT_MOST;
 use crate::transport::byte_budget::BytePermit;
 use crate::transport::call_limits::BATCH_OVERHEAD;
 
@@ -38,6 +40,8 @@ impl Guest {
     ) -> Result<Offset, ApiError> {
         let (gateway, begun) = (self.0.publishes.begin()?, Instant::now());
         let row = self.0.publishes.stream(stream)?;
+        // It has waited before its request was read.
+        gateway.check_quotas(&gateway.payer(row.tenant), PUBLISHING, HELD_AT_MOST)?;
         let turns =
             self.0.turns.lock().entry(gateway.host().home_shard_id(stream, partition)).or_default().clone();
         // Nothing is awaited before: who waits here is let go on in the order in which they came.

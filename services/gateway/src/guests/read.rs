@@ -17,11 +17,14 @@ use meridian_wire::ApiError;
 
 use super::guest::Guest;
 use crate::gateway::Gateway;
+use crate::gateway::quota_table::limit::FETCHING;
+use crate::quotas::holding::HELD_AT_MOST;
 use crate::region::extents::Extent;
 use crate::region::gather::Gathered;
 use crate::region::lane_read::{LaneBatch, LaneRead, damaged, read_with_room};
 use crate::region::lane_watch::{Grown, GrowthWatch};
 use crate::region::own_replicas::blocking;
+use crate::transport::byte_budget::ByteBudget;
 
 /// Read of a lane at once.
 const AT_ONCE: usize = 4 << 20;
@@ -80,7 +83,8 @@ pub struct LaneExtent {
 type Ends = Result<(Offset, Offset, Offset), ApiError>;
 
 impl Guest {
-    /// Reads on in lanes, each for itself, and at once: where there is nothing new there are no batches, nor where the node lacks the memory for more.
+    /// Reads on in lanes, each for itself, and at once: where there is nothing new there are no batches, nor where the node lacks the memory for more,
+    /// or the guest is far over a quota.
     pub async fn read(&self, parts: &[LanePart]) -> Vec<Result<GivenLane, ApiError>> {
         let mut given = Vec::with_capacity(parts.len());
         let mut holds_some = false;
@@ -105,7 +109,10 @@ impl Guest {
         let refused: BTreeMap<StreamId, ApiError> = streams
             .into_iter()
             .filter_map(|stream| {
-                Some((stream, gateway.check_readable().and_then(|()| self.0.reads.stream(stream)).err()?))
+                let row = gateway.check_readable().and_then(|()| self.0.reads.stream(stream));
+                let seated =
+                    row.and_then(|row| gateway.payer(row.tenant).seat(gateway.caller().connection()));
+                Some((stream, seated.err()?))
             })
             .collect();
         let allowed = parts.iter().map(|part| part.lane).filter(|lane| !refused.contains_key(&lane.stream));
@@ -159,8 +166,14 @@ impl Guest {
             return Ok(nothing());
         }
         let gateway = self.0.reads.begin()?;
+        let payer = self.payer();
+        if payer.as_ref().is_some_and(|payer| payer.check(FETCHING, HELD_AT_MOST).is_err()) {
+            return Ok(nothing());
+        }
+        let own = payer.as_ref().and_then(|payer| payer.reader_budgets());
+        let budget = own.map_or(&gateway.budgets().delivery, |own| &own.delivery);
         let Some((mut batches, later_end, room)) =
-            gateway.read_in_room(lane, from, bytes, holds_some).await?
+            gateway.read_in_room(budget, lane, from, bytes, holds_some).await?
         else {
             return Ok(nothing());
         };
@@ -309,12 +322,13 @@ impl Gateway {
     /// Reads a lane once there is a permit for that. Who `holds_some` waits for none: two who do would wait for each other. None: there is none now.
     async fn read_in_room(
         &self,
+        budget: &ByteBudget,
         lane: Lane,
         from: Offset,
         bytes: usize,
         holds_some: bool,
     ) -> Result<Option<LaneRead>, ApiError> {
-        let (budget, limit) = (&self.budgets().delivery, bytes.clamp(1, AT_ONCE));
+        let limit = bytes.clamp(1, AT_ONCE);
         let read = || self.read_anywhere(lane, from, limit);
         if !holds_some {
             return read_with_room(budget, limit, read).await.map(Some);

@@ -90,6 +90,28 @@ labels! {
         group: String,
     }
 
+    /// One limit of a quota.
+    QuotaLabel {
+        /// Whose: `tenant:NAME`, or a principal.
+        subject: String,
+        /// Which, as in `ingress_bytes_per_second`.
+        quota: &'static str,
+    }
+
+    /// What reconciliation compares.
+    CheckLabel {
+        /// gateways, regions, reports or invoices.
+        check: String,
+    }
+
+    /// A budget.
+    BudgetLabel {
+        /// Whose.
+        organisation: String,
+        /// Its name.
+        budget: String,
+    }
+
     /// The trace of an event that took so long. Exemplars have it.
     TraceLabel {
         /// Its id, in hex.

@@ -12,8 +12,8 @@ mod table;
 use meridian_wire::ApiError;
 
 pub use labels::{
-    AddressLabel, CertificateLabel, GroupLabel, ListenerLabel, NodeLabel, ReasonLabel, RegionLabel,
-    SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
+    AddressLabel, BudgetLabel, CertificateLabel, CheckLabel, GroupLabel, ListenerLabel, NodeLabel,
+    QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
 };
 pub use set_counter::SetCounter;
 pub use table::{MetricRow, Metrics, list_metrics};

@@ -16,8 +16,8 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 
 use super::gauge_set::GaugeSet;
 use super::labels::{
-    AddressLabel, BuildLabel, CertificateLabel, GroupLabel, Labels, ListenerLabel, NodeLabel, ReasonLabel,
-    RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
+    AddressLabel, BudgetLabel, BuildLabel, CertificateLabel, CheckLabel, GroupLabel, Labels, ListenerLabel,
+    NodeLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
 };
 use super::maybe_gauge::MaybeGauge;
 
@@ -105,6 +105,17 @@ metrics! {
         stream_published_bytes: Family<StreamLabel, Counter>, "Bytes of acknowledged batches, of the same streams";
         stream_delivered_events: Family<StreamLabel, Counter>, "Events sent to subscribers, of the same streams";
         stream_delivered_bytes: Family<StreamLabel, Counter>, "Bytes of batches sent to subscribers, of the same streams";
+
+        quota_limited: Family<QuotaLabel, Counter>, "Requests, batches and connections that a quota slowed or refused at this node";
+        quota_waited_seconds: Family<QuotaLabel, Counter<f64, AtomicU64>>, "Seconds for which a quota held callers back at this node";
+        quota_used_ratio: GaugeSet<QuotaLabel, f64>, "How much of a limit is used, in this region or in the cluster; 1 is all. Of the 100 that are nearest to it";
+
+        usage_unsealed_seconds: MaybeGauge, "Seconds for which this region's oldest open window of usage has been over. Of the node that seals them";
+        usage_reports_waiting: Gauge, "Reports of usage that this node could not write to the log yet";
+        usage_differences: GaugeSet<CheckLabel, u64>, "Differences that reconciliation has found within the last day, and that nothing explains. Of the node that seals windows";
+        usage_unpriced_organisations: MaybeGauge, "Organisations whose rate card has no price for their usage of this month. Of the node that seals windows";
+        budget_spent_ratio: GaugeSet<BudgetLabel, f64>, "How much of a budget is spent this month; 1 is all. Of the 1,000 that are nearest to it, at the node that seals windows";
+        budget_reached_ratio: GaugeSet<BudgetLabel, f64>, "The highest threshold of the same budgets that is reached; 0: none";
 
         group_lag_events: GaugeSet<StreamGroupLabel, u64>, "Events that a consumer group or work queue has not handled of what its region holds. Each node shows the oldest 100 that it coordinates; absent where that is not known";
         group_lag_seconds: GaugeSet<StreamGroupLabel, f64>, "Seconds since the oldest of group_lag_events was stored; 0 where there is none";

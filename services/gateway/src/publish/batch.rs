@@ -16,6 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::gateway::quota_table::limit::Limit;
+use crate::gateway::tally::Handed;
 use crate::publish::sent_batch::SentBatch;
 use crate::transport::byte_budget::BytePermit;
 
@@ -59,6 +61,7 @@ pub(crate) struct QueuedBatch {
     held: BatchMemory,
     deadline: Instant,
     sent: SentBatch,
+    handed: Option<Handed>,
 }
 
 impl QueuedBatch {
@@ -96,6 +99,8 @@ pub(crate) struct CheckedBatch {
     pub held: BatchMemory,
     /// How many regions are to have it before its client hears of it.
     pub regions: u32,
+    /// False: the node publishes it itself.
+    pub is_callers: bool,
 }
 
 impl CheckedBatch {
@@ -124,10 +129,11 @@ impl Drop for QueuedBatch {
         if let Some(answer) = self.answer.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let held = std::mem::take(&mut self.held);
+            let (held, handed) = (std::mem::take(&mut self.held), self.handed.take());
             runtime.spawn(async move {
-                // Only that the shard is done matters now.
-                let _ = answer.await;
+                if let (Ok(answer), Some(handed)) = (answer.await, handed) {
+                    handed.answered(&answer);
+                }
                 drop(held);
             });
         }
@@ -140,7 +146,7 @@ pub(crate) fn deadline(millis: u64) -> Instant {
 }
 
 impl Gateway {
-    /// Validates a client's batch; `held` are its permits.
+    /// Validates a client's batch, and takes it from its quotas; `held` are its permits.
     ///
     /// # Errors
     /// Why it is refused.
@@ -159,6 +165,10 @@ impl Gateway {
             let message = format!("the cluster alone publishes to stream {} of its own tenant", stream.name);
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
+        let payer = self.payer(stream.tenant);
+        payer.check_booked()?;
+        payer.take(Limit::Ingress, batch.len() as u64);
+        payer.take(Limit::Requests, 1);
         let limits = self.limits_of(stream, sender);
         let (accepted, choice) = match sender {
             Sender::Client(choice) => (accept(batch, &limits), choice),
@@ -171,7 +181,8 @@ impl Gateway {
                 (accept_in_transaction(batch, &limits), None)
             }
         };
-        self.checked(stream, partition, accepted, awaited, held, choice)
+        let checked = self.checked(stream, partition, accepted, awaited, held, choice)?;
+        Ok(CheckedBatch { is_callers: true, ..checked })
     }
 
     /// The same for the marker that ends a transaction.
@@ -245,7 +256,8 @@ impl Gateway {
         };
         let shard = self.host().home_shard_id(publish.stream, publish.partition);
         let Awaited { regions, deadline } = awaited;
-        Ok(CheckedBatch { publish, info, shard, begun: Instant::now(), deadline, held, regions })
+        let begun = Instant::now();
+        Ok(CheckedBatch { publish, info, shard, begun, deadline, held, regions, is_callers: false })
     }
 
     /// Queues a batch at its shard's leader. It waits out a short election, which most clients then never notice.
@@ -279,9 +291,9 @@ impl Gateway {
         let queued = queued.await.map_err(|_| NotQueued::Refused(queue_full()))?;
         match queued {
             Ok(answer) => {
-                let sent = batch.sent(self);
+                let (sent, handed) = (batch.sent(self), self.count_handed(&batch.publish, batch.is_callers));
                 let CheckedBatch { deadline, held, .. } = batch;
-                Ok(QueuedBatch { answer: Some(answer), held, deadline, sent })
+                Ok(QueuedBatch { answer: Some(answer), held, deadline, sent, handed })
             }
             Err(PublishError::Rejected(Reject::NotLeader)) => Err(NotQueued::NoLeader(Box::new(batch))),
             Err(error) => Err(NotQueued::Refused(publish_error(error))),
@@ -362,6 +374,9 @@ impl Gateway {
         let answer = begun.answer.as_mut().ok_or_else(stopped)?;
         let answer = tokio::time::timeout_at(begun.deadline, answer).await.map_err(|_| not_in_time())?;
         begun.answer = None;
+        if let (Ok(answer), Some(handed)) = (&answer, begun.handed.take()) {
+            handed.answered(answer);
+        }
         answer.map_err(|_| stopped())
     }
 

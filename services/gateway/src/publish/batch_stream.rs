@@ -1,23 +1,27 @@
 //! PublishBatches: batch after batch of one client, each answered when it is committed.
 //!
 //! Order is kept within a shard. A batch whose shard has no leader waits for one in a task of its own, with later
-//! ones of that shard behind it; those of other shards pass them.
+//! ones of that shard behind it; those of other shards pass them. A client over its quota is not read from. Where that would take long the
+//! stream ends: to refuse one batch and take the next would break their order.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_shard::{Choice, ShardHandle};
-use meridian_types::{Partition, ShardId};
-use meridian_wire::{ApiError, v1};
+use meridian_types::{Partition, ShardId, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::gateway::Gateway;
+use crate::gateway::quota_table::limit::{Limit, PUBLISHING};
 use crate::publish::batch::{
     Awaited, BatchMemory, CheckedBatch, NotQueued, QueuedBatch, Sender, deadline, publish_error, queue_full,
 };
 use crate::publish::pending_answers::{BatchReply, Deadlines, PendingAnswer};
+use crate::quotas::holding::HELD_AT_MOST;
 use crate::transport::byte_budget::BytePermit;
 use crate::transport::request_messages::RequestStream;
 use crate::transport::response_stream::ResponseStream;
@@ -50,7 +54,7 @@ async fn take(
 ) {
     let under_way = Arc::new(());
     let mut turns = Turns::default();
-    let mut known = None;
+    let (mut known, mut held_for) = (None, None);
     let beside = Arc::new(Semaphore::new(BESIDE_BYTES as usize));
     let draining = gateway.until_draining();
     let refused = gateway.until_moved();
@@ -92,8 +96,14 @@ async fn take(
             Err(status) => return responses.end_with(status),
         };
         let mut pending = PendingAnswer::new(gateway.clone(), permit, request.request_id, under_way.clone());
-        let checked = check(gateway, request, held, &mut known, &mut pending.partitions);
-        let queued = match deadlines.beside(checked).await {
+        let checked = check(gateway, request, held, &mut known, held_for, &mut pending.partitions);
+        let checked = deadlines.beside(checked).await;
+        held_for = known.as_ref().and_then(|known| hold_next(gateway, &requests, known.row.tenant));
+        let queued = match checked {
+            Err(error) if error.reason == Reason::QuotaExceeded => {
+                gateway.refused(&error);
+                break error;
+            }
             Err(error) => Err(NotQueued::Refused(error)),
             Ok(batch) if turns.is_awaited(batch.shard) => Err(NotQueued::NoLeader(Box::new(batch))),
             Ok(batch) => match gateway.leader_here(batch.shard) {
@@ -125,6 +135,33 @@ async fn take(
     responses.end(end);
 }
 
+/// Has the next batch wait for the quotas of a tenant before it is read. Gives the tenant; none: there is no such quota.
+fn hold_next(
+    gateway: &Gateway,
+    requests: &RequestStream<v1::PublishBatchesRequest>,
+    tenant: TenantId,
+) -> Option<TenantId> {
+    let payer = gateway.payer(tenant);
+    payer.limit(Limit::Ingress).or_else(|| payer.limit(Limit::Requests))?;
+    let gateway = gateway.clone();
+    requests.hold_next(Box::pin(async move { gateway.until_turn(tenant, PUBLISHING, HELD_AT_MOST).await }));
+    Some(tenant)
+}
+
+/// Lets a batch wait for its quotas that was read before it was known whose it is. It gives its bytes of the node's budget back for that.
+async fn hold_read(gateway: &Gateway, tenant: TenantId, message: BytePermit) -> Result<BytePermit, ApiError> {
+    let payer = gateway.payer(tenant);
+    gateway.check_quotas(&payer, PUBLISHING, HELD_AT_MOST)?;
+    if payer.wait(PUBLISHING).is_zero() {
+        return Ok(message);
+    }
+    let Some(aside) = gateway.quota_table().held_back().take(message.bytes()) else {
+        return payer.check(PUBLISHING, Duration::ZERO).map(|()| message);
+    };
+    drop(message);
+    Box::pin(gateway.until_turn(tenant, PUBLISHING, HELD_AT_MOST)).await.map(|()| aside)
+}
+
 /// Queues a batch at its shard's leader on this node, which answers it itself.
 async fn queue_here(
     leader: &ShardHandle,
@@ -137,8 +174,9 @@ async fn queue_here(
     let place = tokio::time::timeout_at(deadline, leader.queue_place());
     match deadlines.beside(place).await {
         Ok(Ok(place)) => {
+            let handed = pending.gateway.count_handed(&publish, true);
             let debt = deadlines.wait(pending, deadline);
-            place.publish(publish, Box::new(BatchReply::new(debt, sent, held)));
+            place.publish(publish, Box::new(BatchReply::new(debt, sent, handed, held)));
         }
         Ok(Err(error)) => pending.send(Err(publish_error(error))),
         Err(_) => pending.send(Err(queue_full())),
@@ -153,12 +191,13 @@ struct Known {
     row: Arc<StreamRow>,
 }
 
-/// Validates a batch, and gives the number of its stream's partitions.
+/// Validates a batch, and gives the number of its stream's partitions. `held_for`: the tenant for whose quotas it has waited.
 async fn check(
     gateway: &Gateway,
     request: v1::PublishBatchesRequest,
-    message: BytePermit,
+    mut message: BytePermit,
     known: &mut Option<Known>,
+    held_for: Option<TenantId>,
     partitions: &mut u32,
 ) -> Result<CheckedBatch, ApiError> {
     // Looked up again whenever the catalog has changed: a stream can be deleted or grow, and a publisher lose its
@@ -185,6 +224,9 @@ async fn check(
             row
         }
     };
+    if held_for != Some(row.tenant) {
+        message = hold_read(gateway, row.tenant, message).await?;
+    }
     *partitions = row.settings.partitions;
     let choice =
         (request.partitions > 0).then(|| Choice { of: *partitions, ..Choice::among(request.partitions) });

@@ -9,8 +9,10 @@ use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
 use meridian_wire::{ApiError, PUBLISH_EVENTS, PublishCounts, Reason, count_publish, decode, v1};
 
 use crate::gateway::Gateway;
+use crate::gateway::quota_table::limit::PUBLISHING;
 use crate::publish::batch::{Awaited, BatchMemory, Sender, batch_error, deadline};
 use crate::publish::idempotent::{Candidates, partition_of};
+use crate::quotas::holding::GRACE;
 use crate::transport::byte_budget::BytePermit;
 use crate::transport::call_limits::{BATCH_OVERHEAD, PUBLISH_BATCHES};
 use crate::transport::request_messages::RequestMessage;
@@ -51,6 +53,9 @@ impl Gateway {
         let mut decoded = self.room_for_events(counts).await?;
         let request: v1::PublishRequest = decode(bytes)?;
         let (_, mut stream) = self.stream_meant(request.stream.as_ref(), request.stream_id).await?;
+        let payer = self.payer(stream.tenant);
+        payer.check_booked()?;
+        self.check_quotas(&payer, PUBLISHING, GRACE)?;
         let regions = self.regions_wanted(request.durability.as_ref(), &stream)?;
         // Too many were refused before decoding.
         if request.events.is_empty() {

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::gateway::Gateway;
+use crate::gateway::tally::Handed;
 use crate::publish::batch::{BatchMemory, not_in_time, publish_error};
 use crate::publish::durability::FramePlace;
 use crate::publish::sent_batch::SentBatch;
@@ -115,13 +116,19 @@ type SharedAnswer<O> = Arc<Mutex<Option<O>>>;
 pub(crate) struct BatchReply {
     answer: SharedAnswer<PendingAnswer>,
     sent: SentBatch,
+    handed: Option<Handed>,
     _held: BatchMemory,
 }
 
 impl BatchReply {
     /// For a valid batch.
-    pub fn new(answer: SharedAnswer<PendingAnswer>, sent: SentBatch, held: BatchMemory) -> Self {
-        Self { answer, sent, _held: held }
+    pub fn new(
+        answer: SharedAnswer<PendingAnswer>,
+        sent: SentBatch,
+        handed: Option<Handed>,
+        held: BatchMemory,
+    ) -> Self {
+        Self { answer, sent, handed, _held: held }
     }
 
     fn send(&self, result: Result<Ack, Reject>) {
@@ -160,7 +167,10 @@ impl Reply for BatchReply {
         self.answer.lock().is_some()
     }
 
-    fn tell(self: Box<Self>, result: Result<Ack, Reject>) {
+    fn tell(mut self: Box<Self>, result: Result<Ack, Reject>) {
+        if let Some(handed) = self.handed.take() {
+            handed.answered(&result);
+        }
         self.send(result);
     }
 }

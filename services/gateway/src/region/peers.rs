@@ -154,6 +154,13 @@ impl Peers<'_> {
         self.while_heard(node, answer).await
     }
 
+    /// Tells a node what this one uses of quotas.
+    pub async fn tell_demand(self, node: NodeId, demands: Vec<v1::QuotaDemand>) -> Result<(), PeerError> {
+        let request = v1::TellDemandRequest { call: self.call(node), demands };
+        let mut client = self.client(node)?;
+        self.while_heard(node, in_time(async { client.tell_demand(request).await.map(drop) })).await
+    }
+
     /// What a node says of a consumer group. It may wait for news, and say nothing for as long as the request allows.
     pub async fn ask_group(
         self,

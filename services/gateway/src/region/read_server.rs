@@ -265,6 +265,16 @@ impl v1::read_service_server::ReadService for ReadServer {
         Ok(Response::new(gateway.answer_about_group(request, is_neighbour).await))
     }
 
+    async fn tell_demand(
+        &self,
+        request: Request<v1::TellDemandRequest>,
+    ) -> Result<Response<v1::TellDemandResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (gateway, node) = self.meet(request.call.as_ref(), &extensions)?;
+        gateway.quota_table().hear(node, request.demands);
+        Ok(Response::new(v1::TellDemandResponse {}))
+    }
+
     async fn read_kept(
         &self,
         request: Request<v1::ReadKeptRequest>,

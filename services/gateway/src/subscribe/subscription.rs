@@ -3,6 +3,7 @@
 
 mod deliver;
 mod learn;
+mod quota;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,10 @@ use self::learn::KnownKeys;
 use crate::admission::admit::recreated;
 use crate::gateway::Gateway;
 use crate::gateway::audience::Audience;
+use crate::gateway::quota_table::account::Turn;
+use crate::gateway::quota_table::limit::Limit;
 use crate::gateway::subscriber_places::SubscriberPlace;
+use crate::quotas::holding::GRACE;
 use crate::region::elsewhere::Lacking;
 use crate::region::extents::Extent;
 use crate::region::lane_watch::{Grown, GrowthWatch};
@@ -127,6 +131,7 @@ async fn begin(
         true => gateway.deleted_stream_named(start.stream.as_ref(), StreamId(start.stream_id))?,
         false => gateway.stream_meant(start.stream.as_ref(), start.stream_id).await?.1,
     };
+    gateway.check_quotas(&gateway.payer(stream.tenant), &[Limit::Requests], GRACE)?;
     let place = gateway.subscribers().take()?;
     let mut subscription = Subscription {
         plan: ReadPlan::new(Cursor::start(stream.id)),
@@ -151,12 +156,14 @@ async fn begin(
         placed_at: Instant::now(),
         said_at: Instant::now(),
         cursor_room: BytePermit::default(),
+        turn: None,
         _place: place,
         gateway,
     };
     subscription.plan.read_only(start.only_partitions.iter().copied().map(Partition));
     subscription.begin(&stream, start.from).await?;
     subscription.follow_lanes(&stream);
+    subscription.gateway.count_read((stream.tenant, stream.id), 0, 1);
     // One message waits for the connection while the next is read. A longer queue would only take memory.
     let patience = subscription.gateway.config().slow_reader;
     let (out, queued, end) = response_stream::<Answers>(1, reset, patience);
@@ -208,6 +215,8 @@ struct Subscription {
     said_at: Instant,
     /// The permit for a large cursor.
     cursor_room: BytePermit,
+    /// What it waits for, where it is over a quota.
+    turn: Option<Turn>,
     _place: SubscriberPlace,
 }
 
@@ -472,7 +481,9 @@ impl Subscription {
                 }
             }
             let rests = rests_until.is_some();
-            let can_read = !rests && self.credit > 0 && self.plan.has_due();
+            let wants_to_read = !rests && self.credit > 0 && self.plan.has_due();
+            let held_until = if wants_to_read { self.held_until() } else { None };
+            let can_read = wants_to_read && held_until.is_none();
             if heard_all && self.credit <= 0 {
                 return End::Gone;
             }
@@ -493,6 +504,9 @@ impl Subscription {
                         Some(row) => self.follow_lanes(&row),
                         None => return self.deleted().into(),
                     }
+                    if let Err(error) = self.payer().seat(gateway.caller().connection()) {
+                        return error.into();
+                    }
                 }
                 Ok(()) = placed.changed() => self.look(),
                 _ = seeks.tick(), if seeks_source => self.look(),
@@ -508,8 +522,10 @@ impl Subscription {
                     // Else it might be told that it has everything.
                     self.hear_all();
                 }
+                () = tokio::time::sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {}
                 // Before new events, which never end while others publish.
                 () = std::future::ready(()), if can_read => {
+                    self.turn = None;
                     let rest = rest(self.audience.readers());
                     let sending = self.send_due(out);
                     let sent = match rest {

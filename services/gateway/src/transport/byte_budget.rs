@@ -16,13 +16,23 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub struct ByteBudget {
     capacity: u64,
     room: Arc<Semaphore>,
+    /// Of a part of a budget: how large it is, and what is left of it.
+    part: Option<(u32, Arc<Semaphore>)>,
 }
 
 impl ByteBudget {
     /// A budget of `capacity` bytes.
     pub fn new(capacity: u64) -> Arc<Self> {
         let permits = usize::try_from(capacity).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        Arc::new(Self { capacity: permits as u64, room: Arc::new(Semaphore::new(permits)) })
+        Arc::new(Self { capacity: permits as u64, room: Arc::new(Semaphore::new(permits)), part: None })
+    }
+
+    /// The same budget for some who together hold no more than `bytes` of it, or one permit that is larger. They wait for each other first,
+    /// and stand in nobody else's way meanwhile.
+    pub(crate) fn part(&self, bytes: u64) -> Arc<Self> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
+        let part = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
+        Arc::new(Self { capacity: self.capacity, room: self.room.clone(), part })
     }
 
     /// How many bytes there are in all.
@@ -38,13 +48,21 @@ impl ByteBudget {
     /// Takes bytes; none: too few are free.
     pub fn take(&self, bytes: u64) -> Option<BytePermit> {
         let bytes = u32::try_from(bytes).ok()?;
-        self.room.clone().try_acquire_many_owned(bytes).ok().map(|permit| BytePermit(Some(permit)))
+        let part = match &self.part {
+            Some((most, part)) => Some(part.clone().try_acquire_many_owned(bytes.min(*most)).ok()?),
+            None => None,
+        };
+        self.room.clone().try_acquire_many_owned(bytes).ok().map(|permit| BytePermit(Some(permit), part))
     }
 
     /// Waits for bytes; none: that is more than the capacity. Cancel safe.
     pub async fn acquire(&self, bytes: u64) -> Option<BytePermit> {
         let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity)?;
-        self.room.clone().acquire_many_owned(permits).await.ok().map(|permit| BytePermit(Some(permit)))
+        let part = match &self.part {
+            Some((most, part)) => Some(part.clone().acquire_many_owned(permits.min(*most)).await.ok()?),
+            None => None,
+        };
+        self.room.clone().acquire_many_owned(permits).await.ok().map(|permit| BytePermit(Some(permit), part))
     }
 
     /// The same for a request, which does not wait for long; `what` it needs them for.
@@ -62,9 +80,9 @@ impl ByteBudget {
     }
 }
 
-/// Bytes of a budget, which are given back on drop.
+/// Bytes of a budget, and of the part of it that they were taken through. They are given back on drop.
 #[derive(Debug, Default)]
-pub struct BytePermit(Option<OwnedSemaphorePermit>);
+pub struct BytePermit(Option<OwnedSemaphorePermit>, Option<OwnedSemaphorePermit>);
 
 impl BytePermit {
     /// How many.
@@ -74,10 +92,13 @@ impl BytePermit {
 
     /// Adds more bytes of the same budget.
     pub fn join(&mut self, more: Self) {
-        let Some(more) = more.0 else { return };
-        match &mut self.0 {
-            Some(permit) => permit.merge(more),
-            none => *none = Some(more),
+        for (own, more) in [(&mut self.0, more.0), (&mut self.1, more.1)] {
+            let Some(more) = more else { continue };
+            match own {
+                Some(permit) if Arc::ptr_eq(permit.semaphore(), more.semaphore()) => permit.merge(more),
+                // None, or of a part that its holder has left.
+                other => *other = Some(more),
+            }
         }
     }
 
@@ -85,7 +106,8 @@ impl BytePermit {
     #[must_use]
     pub fn split(&mut self, bytes: u64) -> Self {
         let bytes = usize::try_from(bytes.min(self.bytes())).unwrap_or(usize::MAX);
-        Self(self.0.as_mut().and_then(|permit| permit.split(bytes)))
+        let split = |permit: &mut OwnedSemaphorePermit| permit.split(bytes.min(permit.num_permits()));
+        Self(self.0.as_mut().and_then(split), self.1.as_mut().and_then(split))
     }
 }
 
@@ -117,6 +139,23 @@ mod tests {
         drop(all);
         assert_eq!(budget.taken(), 0);
         assert!(budget.take(u64::MAX).is_none() && budget.take(101).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn those_who_wait_for_their_part_hold_up_nobody_else() {
+        let budget = ByteBudget::new(100);
+        let part = budget.part(10);
+        let mut held = part.take(6).unwrap();
+        held.join(part.take(4).unwrap());
+        let mut more = std::pin::pin!(part.acquire(30));
+        assert!(futures::poll!(&mut more).is_pending());
+        assert!(budget.take(90).is_some());
+        drop(held.split(3));
+        assert!(futures::poll!(&mut more).is_pending() && budget.taken() == 7);
+        drop(held);
+        let larger = more.await.unwrap();
+        assert_eq!((larger.bytes(), budget.taken()), (30, 30));
+        assert!(part.take(1).is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! How large a call's messages may be, by its path, and how much of the byte budget they take.
 
+use meridian_metadata::catalog::CARD_BYTES;
 use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES};
 use meridian_wire::{ApiError, Reason};
 
@@ -13,6 +14,10 @@ pub(crate) const PUBLISH_BATCHES: u64 = 32;
 const SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
 /// A range of each of the most lanes, at 48 bytes, and the message around it.
 const DIGEST_LANES_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
+/// An organisation with all the tenants and labels that it may have, and what protobuf puts around each.
+const ORGANISATION_BYTES: usize = 2 * 1024 * 1024;
+/// Twice the longest rate card, so that who sends one that is somewhat too long is told that of the card.
+const RATE_CARD_BYTES: usize = 2 * CARD_BYTES;
 /// The largest are a stream's settings with all labels: some 20 KiB.
 const SMALL_BYTES: usize = 32 * 1024;
 /// Up to this size messages of calls that publish nothing need no permit: the bound for each request covers them, and
@@ -34,6 +39,10 @@ pub(crate) enum Call {
     Cursor,
     /// One message of ranges.
     DigestLanes,
+    /// One message with an organisation.
+    Organisation,
+    /// One message with a rate card.
+    RateCard,
     /// Small messages of another service.
     SmallMessages,
     /// One small message.
@@ -59,6 +68,8 @@ impl Call {
             // What became of a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::Cursor,
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,
+            "/meridian.v1.BillingService/PutOrganisation" => Self::Organisation,
+            "/meridian.v1.BillingService/PutRateCard" => Self::RateCard,
             // The only other calls with a stream of requests.
             path if path.ends_with("/ServerReflectionInfo") => Self::SmallMessages,
             _ => Self::SmallMessage,
@@ -67,7 +78,7 @@ impl Call {
 
     /// Whether the client may send one message only.
     pub fn has_one_message(self) -> bool {
-        matches!(self, Self::Publish | Self::Read | Self::Cursor | Self::DigestLanes | Self::SmallMessage)
+        !matches!(self, Self::PublishBatches | Self::Subscribe | Self::SmallMessages)
     }
 
     /// Whether its messages bypass tonic.
@@ -84,6 +95,8 @@ impl Call {
             Self::Publish | Self::PublishBatches => MESSAGE_BYTES,
             Self::Subscribe | Self::Read | Self::Cursor => SUBSCRIBE_BYTES,
             Self::DigestLanes => DIGEST_LANES_BYTES,
+            Self::Organisation => ORGANISATION_BYTES,
+            Self::RateCard => RATE_CARD_BYTES,
             Self::SmallMessages | Self::SmallMessage => SMALL_BYTES,
         };
         if bytes > limit as u64 {
@@ -138,6 +151,10 @@ mod tests {
         {
             let call = Call::of(&format!("/meridian.v1.{service}/{method}"));
             assert!(call.has_one_message() && call.room(SMALL_BYTES as u64 + 1).is_ok(), "{method}");
+        }
+        for method in ["PutOrganisation", "PutRateCard"] {
+            let call = Call::of(&format!("/meridian.v1.BillingService/{method}"));
+            assert!(call.has_one_message() && call.room(CARD_BYTES as u64 + 300).is_ok(), "{method}");
         }
         assert_eq!(batches.room(MESSAGE_BYTES as u64 + 1).unwrap_err().reason, Reason::BatchTooLarge);
     }

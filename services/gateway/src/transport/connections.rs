@@ -10,8 +10,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::stream::{Stream, StreamExt as _};
+use meridian_quota::{Places, Seat};
 use meridian_tls::{MaybeTlsStream, PeerCertificate, ServerTls};
 use meridian_wire::{ApiError, Reason};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -54,6 +56,8 @@ struct State {
     certificate: Option<PeerCertificate>,
     /// Streams that are still open on it are to end.
     is_too_old: AtomicBool,
+    /// Its places among the connections of those that have quotas.
+    seats: Mutex<Vec<Seat>>,
 }
 
 impl Connection {
@@ -75,6 +79,11 @@ impl Connection {
     /// What the client has begun with, behind TLS.
     pub(crate) fn first_byte(&self) -> Option<u8> {
         self.0.first_byte.get().copied()
+    }
+
+    /// Has it hold one of these places. False: there is none for it, or none any more.
+    pub(crate) fn seat(&self, places: &Arc<Places>) -> bool {
+        places.seat(&mut self.0.seats.lock())
     }
 
     /// Has streams that are open on it end.

@@ -161,12 +161,22 @@ impl RequestBody {
             ));
         }
         let room = self.call.room(len as u64)?;
-        let taken = if room == 0 { Some(BytePermit::default()) } else { self.budget.take(room) };
+        let hold = self.received.take_hold();
+        let taken = match room {
+            _ if hold.is_some() => None,
+            0 => Some(BytePermit::default()),
+            _ => self.budget.take(room),
+        };
         match taken {
             Some(taken) => self.let_in(len, taken),
             None => {
                 let budget = self.budget.clone();
-                let room = async move { budget.acquire_soon(room, "requests").await };
+                let room = async move {
+                    if let Some(hold) = hold {
+                        hold.await?;
+                    }
+                    budget.acquire_soon(room, "requests").await
+                };
                 self.waiting = Some((len, Box::pin(room)));
             }
         }

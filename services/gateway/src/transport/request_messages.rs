@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use meridian_wire::{ApiError, Message, Reason};
 use parking_lot::Mutex;
 use tonic::{Extensions, Request, Status, Streaming};
@@ -22,9 +23,18 @@ pub(crate) struct RequestMessage {
     pub taken: BytePermit,
 }
 
+/// What a message waits for before it gets its permit. An error ends its request.
+pub(crate) type Hold = BoxFuture<'static, Result<(), ApiError>>;
+
 /// The complete messages of a request that were not read yet; in its extensions.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RequestMessages(Arc<Mutex<VecDeque<RequestMessage>>>);
+#[derive(Clone, Default)]
+pub(crate) struct RequestMessages(Arc<Mutex<Between>>);
+
+#[derive(Default)]
+struct Between {
+    messages: VecDeque<RequestMessage>,
+    hold: Option<Hold>,
+}
 
 impl RequestMessages {
     /// Those of a request.
@@ -34,7 +44,12 @@ impl RequestMessages {
 
     /// Adds a complete message.
     pub fn push(&self, message: RequestMessage) {
-        self.0.lock().push_back(message);
+        self.0.lock().messages.push_back(message);
+    }
+
+    /// What the message that begins now is to wait for.
+    pub fn take_hold(&self) -> Option<Hold> {
+        self.0.lock().hold.take()
     }
 
     /// The oldest.
@@ -42,7 +57,7 @@ impl RequestMessages {
     /// # Errors
     /// There is none: the request bypassed [`crate::transport::metering`].
     pub fn next(&self) -> Result<RequestMessage, ApiError> {
-        let message = self.0.lock().pop_front();
+        let message = self.0.lock().messages.pop_front();
         message.ok_or_else(|| ApiError::new(Reason::Internal, "a request came past its metering"))
     }
 }
@@ -59,6 +74,11 @@ impl<T: Message + Default> RequestStream<T> {
     pub fn new(request: Request<Streaming<T>>) -> Self {
         let received = RequestMessages::of(request.extensions());
         Self { news: request.into_inner(), received }
+    }
+
+    /// The next message, if one comes, stays in HTTP/2's window until this is over.
+    pub fn hold_next(&self, hold: Hold) {
+        self.received.0.lock().hold = Some(hold);
     }
 
     /// The next message and its permit; none: the client has closed its side. Cancel safe.

@@ -2,12 +2,13 @@
 //! next, and at last the answer's partitions. Pure.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use meridian_batch::{BatchView, layout};
-use meridian_types::{Lane, Offset};
+use meridian_types::{Lane, Offset, StreamId};
 use meridian_wire::ApiError;
 
 use crate::bus::{Given, Wanted};
@@ -286,6 +287,15 @@ impl Gathering {
     /// There is no such offset.
     pub fn refuse(&mut self, ahead: &Ahead) {
         self.parts[ahead.part] = Err(ResponseError::OffsetOutOfRange);
+    }
+
+    /// How much the answer holds of each stream that it holds something of.
+    pub fn bytes_by_stream(&self) -> BTreeMap<StreamId, u64> {
+        let mut streams = BTreeMap::new();
+        for part in self.parts.iter().flatten().filter(|part| part.room.taken > 0) {
+            *streams.entry(part.lane.stream).or_default() += part.room.taken as u64;
+        }
+        streams
     }
 
     /// What the client is told of each partition, but for its number.

@@ -17,7 +17,7 @@ use meridian_types::Offset;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::bus::{Caller, Extent};
+use crate::bus::{Caller, Extent, Flow};
 use crate::fetch::gathering::{Gathering, Held, Part};
 use crate::fetch::request::{Terms, asked};
 use crate::fetch_sessions::{Called, Place, Sessions, Told, Wish};
@@ -52,18 +52,24 @@ async fn answer<C: Caller>(
         Ok(turn) => turn,
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), Held::new()),
     };
-    let mut gathering = Gathering::new(parts(caller, &turn.wishes), terms.most_bytes);
+    // A larger answer would be followed by a long silence.
+    let allowed = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    let mut gathering = Gathering::new(parts(caller, &turn.wishes), terms.most_bytes.min(allowed));
     if terms.read_committed {
         gathering.read_committed();
     }
     gather(caller, &mut gathering, terms.least_bytes, deadline).await;
+    let read = gathering.bytes_by_stream();
     let (answers, held) = gathering.into_answers();
     let ended = sessions.lock().end(turn, answers, new_id());
     let response = match ended {
-        Ok((id, told)) => FetchResponse::default().with_session_id(id).with_responses(by_topic(told)),
+        Ok((id, told)) => {
+            read.into_iter().for_each(|(stream, bytes)| caller.count_answered(stream, bytes));
+            FetchResponse::default().with_session_id(id).with_responses(by_topic(told))
+        }
         Err(error) => FetchResponse::default().with_error_code(error.code()),
     };
-    (response, held)
+    (response.with_throttle_time_ms(Flow::Out.throttle_ms(caller)), held)
 }
 
 /// The id of a session that begins: one that a client of another connection hardly has.

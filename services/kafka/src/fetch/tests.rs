@@ -188,3 +188,15 @@ async fn of_the_internal_topic_nothing_comes_after_the_wait() {
     let ahead = client.got(request("__consumer_offsets", &[(0, 1)])).await;
     assert_eq!(ahead[0].error, Some(ResponseError::OffsetOutOfRange));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_counts_once_for_what_it_gives_and_says_how_long_to_wait() {
+    let client = Client::new();
+    let all = || request("orders", &[(0, 0), (1, 0)]);
+    assert_eq!((client.fetch(all()).await.throttle_time_ms, client.bus.answered()), (0, vec![]));
+    client.append(0, &["a"]);
+    client.append(1, &["b"]);
+    client.bus.throttle_reading(std::time::Duration::from_secs(2));
+    assert_eq!(client.fetch(all()).await.throttle_time_ms, 2000);
+    assert_eq!(client.bus.answered(), [(client.lane.stream, 2 * batch(&["a"]).len() as u64)]);
+}

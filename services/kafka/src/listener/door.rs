@@ -100,6 +100,12 @@ impl<B: Bus> Door<B> {
         Ok(next)
     }
 
+    /// The client, if it is in or needs no key to be let in.
+    pub fn caller(&self) -> Option<B::Caller> {
+        let known = self.session.lock().as_ref().map(|session| session.caller().clone());
+        known.or_else(|| Some(self.session(None).ok()?.caller().clone()))
+    }
+
     fn first(&self, caller: B::Caller) -> Session<B::Caller> {
         Session::new(caller, self.peer.address.ip(), self.listener.groups.clone())
     }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::door::Door;
 use super::strangers::Stranger;
 use super::trouble::Trouble;
-use crate::bus::Bus;
+use crate::bus::{Bus, Caller as _, Flow};
 
 /// What events may come in at once: as much as Kafka takes unless it is set.
 const MOST: usize = 100 * 1024 * 1024;
@@ -30,8 +30,20 @@ const MORE_FOR_A_MIB: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(1);
 /// Most requests are shorter.
 const READ_AT_ONCE: usize = 8 * 1024;
-/// Before each request: its length, in four bytes. Two with its key follow.
+/// Before each request: its length, in four bytes.
 const PREFIX: usize = 4;
+/// A request begins with its key.
+const KEY: usize = 2;
+
+/// Which way the events of a request go; none: it waits for no quota before it is read. ShareFetch does so later, as it also says what
+/// became of events.
+fn flow_of(key: i16) -> Option<Flow> {
+    match ApiKey::try_from(key) {
+        Ok(ApiKey::Produce) => Some(Flow::In),
+        Ok(ApiKey::Fetch) => Some(Flow::Out),
+        _ => None,
+    }
+}
 
 /// A request as it came, without its length.
 pub(super) struct Frame {
@@ -76,15 +88,24 @@ impl<'a, B: Bus, R: AsyncRead + Unpin> Frames<'a, B, R> {
             return Err(Trouble::Stranger(stranger));
         }
         let bytes = u32::from_be_bytes(first) as usize;
+        let mut flow = None;
+        if bytes >= KEY {
+            self.fill_within(PREFIX + KEY, WHOLE_WITHIN).await?;
+            flow = flow_of(i16::from_be_bytes([self.came[PREFIX], self.came[PREFIX + 1]]));
+        }
         if bytes > MOST_OF_ANYBODY {
-            self.fill_within(PREFIX + 2, WHOLE_WITHIN).await?;
-            let key = i16::from_be_bytes([self.came[PREFIX], self.came[PREFIX + 1]]);
-            let most = if key == ApiKey::Produce as i16 { MOST } else { MOST_WITHOUT_EVENTS };
+            let most = if flow == Some(Flow::In) { MOST } else { MOST_WITHOUT_EVENTS };
             let limit = most.min(listener.settings.request_bytes);
             if bytes > limit {
                 return Err(Trouble::TooLarge { bytes, limit });
             }
             self.door.session(None)?;
+        }
+        // A client over its quota is muted, as by Kafka, and before it holds any room.
+        if let Some(flow) = flow
+            && let Some(caller) = self.door.caller()
+        {
+            caller.until_turn(flow).await;
         }
         // It is below the limits above, and nobody closes the semaphore.
         let room = listener.room.clone().acquire_many_owned(bytes as u32).await.ok();

@@ -262,6 +262,17 @@ fn fetch(max_wait_ms: i32) -> FetchRequest {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fetch_waits_for_its_quota_and_other_requests_do_not() {
+    let (bus, began) = (FakeBus::default(), tokio::time::Instant::now());
+    bus.stream("orders", 1);
+    bus.throttle_reading(Duration::from_secs(3));
+    let mut client = Client::of(&bus);
+    assert!(client.is_in().await && began.elapsed() < Duration::from_secs(1));
+    client.send(ApiKey::Fetch, 4, 1, &fetch(0)).await;
+    assert_eq!((client.receive().await.unwrap().0, began.elapsed().as_secs()), (1, 3));
+}
+
+#[tokio::test(start_paused = true)]
 async fn answers_come_in_the_order_of_their_requests() {
     let bus = FakeBus::default();
     bus.stream("orders", 1);

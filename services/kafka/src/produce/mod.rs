@@ -27,7 +27,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason};
 use tokio::task::coop::unconstrained;
 
-use crate::bus::{Caller, Publish, Published, StreamView};
+use crate::bus::{Caller, Flow, Publish, Published, StreamView};
 use crate::refusals;
 use crate::session::Session;
 use crate::topic::internal;
@@ -96,7 +96,7 @@ async fn answer<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
         TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
     });
     let response = ProduceResponse::default().with_responses(responses.collect());
-    (acks != 0).then_some(response)
+    (acks != 0).then(|| response.with_throttle_time_ms(Flow::In.throttle_ms(caller)))
 }
 
 /// The topic of a name, if clients can publish to it here.

@@ -6,16 +6,18 @@ use meridian_access::Role;
 use meridian_types::{TenantId, TenantName, Timestamp};
 
 use super::command::AccessChange;
+use super::metering::Life;
 use super::refusal::{Refusal, RefusalCode as Code};
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
-use super::{ACCESS, AUDIT, GROUPS, SCRAM};
+use super::{ACCESS, AUDIT, BILLING, GROUPS, SCRAM};
 
 impl AccessChange {
     /// The feature level that it needs: nodes of earlier builds do not know all roles, nor groups, nor SCRAM.
     pub fn level(&self) -> u32 {
         match self {
+            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Billing => BILLING,
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.resource.is_group() => GROUPS,
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Auditor => AUDIT,
             Self::CreateApiKey(key) if key.scram.is_some() => SCRAM,
@@ -35,11 +37,12 @@ impl Catalog {
     /// Changes who may do what, unless nobody could say so any more.
     pub(super) fn change_access(&mut self, change: AccessChange, at: Timestamp) -> Reply {
         let mut access = self.access.clone();
+        let mut deleted = None;
         let changed = match change {
-            AccessChange::CreateTenant(name) => return self.create_tenant(name),
-            AccessChange::DeleteTenant(name) => return self.delete_tenant(&name),
+            AccessChange::CreateTenant(name) => return self.create_tenant(name, at),
+            AccessChange::DeleteTenant(name) => return self.delete_tenant(&name, at),
             AccessChange::CreateServiceAccount(row) => access.create_account(row, at)?,
-            AccessChange::DeleteServiceAccount(name) => access.delete_account(&name),
+            AccessChange::DeleteServiceAccount(name) => access.delete_account(deleted.insert(name)),
             AccessChange::CreateApiKey(key) => access.create_key(key, at)?,
             AccessChange::RevokeApiKey(id) => access.revoke_key(id),
             AccessChange::CreateGrant(grant) => {
@@ -61,6 +64,10 @@ impl Catalog {
             ));
         }
         self.access = access;
+        if let Some(account) = deleted.filter(|_| changed) {
+            self.billing.drop_principal_quota(&account);
+            self.billing.forget_owner(&account, at);
+        }
         Ok(Outcome::AccessChanged(changed))
     }
 
@@ -69,7 +76,7 @@ impl Catalog {
         self.tenants.insert_mut(row.id, Arc::new(row));
     }
 
-    fn known_tenant(&self, name: &TenantName) -> Result<TenantId, Refusal> {
+    pub(super) fn known_tenant(&self, name: &TenantName) -> Result<TenantId, Refusal> {
         let row = self.tenant_named(name).map(|row| row.id);
         row.ok_or_else(|| {
             let message =
@@ -78,20 +85,22 @@ impl Catalog {
         })
     }
 
-    fn create_tenant(&mut self, name: TenantName) -> Reply {
+    fn create_tenant(&mut self, name: TenantName, at: Timestamp) -> Reply {
         if name.is_system() {
             return Err(own_tenant());
         }
         if self.tenant_named(&name).is_some() {
             return Ok(Outcome::AccessChanged(false));
         }
-        let id = TenantId(self.next_tenant);
+        self.billing.outbox.check_room()?;
+        let row = TenantRow { id: TenantId(self.next_tenant), name };
         self.next_tenant += 1;
-        self.insert_tenant(TenantRow { id, name });
+        self.billing.note_tenant(&row, Life::Begins, at);
+        self.insert_tenant(row);
         Ok(Outcome::AccessChanged(true))
     }
 
-    fn delete_tenant(&mut self, name: &TenantName) -> Reply {
+    fn delete_tenant(&mut self, name: &TenantName, at: Timestamp) -> Reply {
         let Ok(id) = self.known_tenant(name) else { return Ok(Outcome::AccessChanged(false)) };
         if id == TenantId::SYSTEM {
             return Err(own_tenant());
@@ -112,6 +121,9 @@ impl Catalog {
         self.tenants.remove_mut(&id);
         self.tenant_names.remove_mut(name);
         self.access.grants.remove_tenant(name);
+        self.billing.drop_tenant_quota(id);
+        self.billing.forget_member(id, at);
+        self.billing.note_tenant(&TenantRow { id, name: name.clone() }, Life::Ends, at);
         Ok(Outcome::AccessChanged(true))
     }
 }

@@ -5,22 +5,19 @@ use std::sync::Arc;
 
 use meridian_types::limits::{PARTITIONS, SHARDS};
 use meridian_types::{
-    ClusterUuid, Incarnation, RegionId, StreamId, TenantId, TenantName, Timestamp, counted,
+    ClusterUuid, Incarnation, RegionId, StreamId, StreamName, TenantId, TenantName, Timestamp, counted,
 };
 
 use super::access_changes::own_tenant;
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
+use super::fields::{bad_name, check_labels};
+use super::metering::Life;
 use super::nodes::check_node;
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{Answered, Catalog, Founded, REMEMBERED};
-use super::{AUDIT, DELETIONS_KEPT, DROPS, MAX_FEATURE_LEVEL, NODES_CHANGE, STREAM_IDS_DIFFER};
-
-/// The most labels of a stream, and the longest key and value in bytes: a row is in memory on every node.
-const LABELS: usize = 64;
-const LABEL_KEY_BYTES: usize = 63;
-const LABEL_VALUE_BYTES: usize = 256;
+use super::{AUDIT, BILLING, DELETIONS_KEPT, DROPS, MAX_FEATURE_LEVEL, NODES_CHANGE, STREAM_IDS_DIFFER};
 
 /// Clusters begin to count their streams at one of so many numbers, so far apart.
 const CLUSTERS: u64 = 1_000_000;
@@ -43,6 +40,7 @@ fn level_of(change: &Change) -> u32 {
         Change::SettleDeletion(_) => DELETIONS_KEPT,
         Change::ChangeAccess(change) => change.level(),
         Change::Audit(_) => AUDIT,
+        Change::Billing(_) => BILLING,
     }
 }
 
@@ -111,6 +109,7 @@ impl Catalog {
             Change::RestoreRegion(restore) => self.restore_region(restore),
             Change::ChangeAccess(change) => self.change_access(change, at),
             Change::Audit(change) => self.change_audit(change, at),
+            Change::Billing(change) => self.change_billing(change, at),
             Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
     }
@@ -157,7 +156,20 @@ impl Catalog {
         self.make_stream(create, at)
     }
 
-    pub(super) fn make_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
+    /// One of the streams of the cluster's own tenant.
+    pub(super) fn own_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
+        self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == name)
+    }
+
+    /// Makes one, and that tenant with the first. It has one partition: what a region writes stays in order.
+    pub(super) fn make_own_stream(&mut self, name: &str, settings: StreamSettings, at: Timestamp) -> Reply {
+        let name = StreamName::new(name).map_err(|error| bad_name(&error))?;
+        self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
+        let settings = StreamSettings { partitions: 1, ..settings };
+        self.make_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
+    }
+
+    fn make_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
         let CreateStream { tenant, name, settings } = create;
         self.check_settings(&settings)?;
         if self.tenant(tenant).is_none() {
@@ -175,6 +187,10 @@ impl Catalog {
             }
             return Ok(Outcome::StreamCreated { stream: Arc::clone(stream), created: false });
         }
+        if tenant != TenantId::SYSTEM {
+            self.check_quota(tenant, 1, settings.partitions)?;
+            self.billing.outbox.check_room()?;
+        }
         let id = StreamId(self.next_stream);
         let grown_from = vec![];
         let (version, created_at) = (1, at);
@@ -184,6 +200,8 @@ impl Catalog {
         self.streams.insert_mut(id, Arc::clone(&stream));
         let names = self.names.get(&tenant).cloned().unwrap_or_default().insert(name, id);
         self.names.insert_mut(tenant, names);
+        self.count_partitions(tenant, 0, stream.settings.partitions);
+        self.billing.note_stream(&stream, Life::Begins, at);
         Ok(Outcome::StreamCreated { stream, created: true })
     }
 
@@ -216,6 +234,8 @@ impl Catalog {
         if settings == stream.settings {
             return Ok(Outcome::StreamUpdated(stream));
         }
+        self.check_quota(stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
+        self.count_partitions(stream.tenant, stream.settings.partitions, settings.partitions);
         let mut grown_from = stream.grown_from.clone();
         if settings.partitions > stream.settings.partitions {
             grown_from.push(stream.settings.partitions);
@@ -240,6 +260,8 @@ impl Catalog {
                 self.names.insert_mut(stream.tenant, names);
             }
         }
+        self.count_partitions(stream.tenant, stream.settings.partitions, 0);
+        self.billing.note_stream(&stream, Life::Ends, at);
         self.note_deletion(&stream, at);
         Ok(Outcome::StreamDeleted(stream))
     }
@@ -295,20 +317,7 @@ fn check_partitions_and_labels(settings: &StreamSettings) -> Result<(), Refusal>
             format!("a stream has 1 to {PARTITIONS} partitions, not {}", settings.partitions),
         ));
     }
-    if settings.labels.len() > LABELS {
-        return Err(malformed(format!(
-            "{} labels are too many; a stream has at most {LABELS}",
-            settings.labels.len()
-        )));
-    }
-    for (key, value) in &settings.labels {
-        if key.is_empty() || key.len() > LABEL_KEY_BYTES || value.len() > LABEL_VALUE_BYTES {
-            return Err(malformed(format!(
-                "a label's key has 1 to {LABEL_KEY_BYTES} bytes and its value at most {LABEL_VALUE_BYTES}"
-            )));
-        }
-    }
-    Ok(())
+    check_labels("a stream", &settings.labels)
 }
 
 fn check_regions(regions: &[RegionRow]) -> Result<(), Refusal> {

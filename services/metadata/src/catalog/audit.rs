@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_access::AUDIT_STREAM;
-use meridian_types::{StreamName, TenantId, TenantName, Timestamp};
+use meridian_types::Timestamp;
 
-use super::command::{AuditChange, CreateStream};
-use super::fields::bad_name;
+use super::command::AuditChange;
 use super::refusal::{Refusal, RefusalCode as Code, refuse};
 use super::reply::{Outcome, Reply};
-use super::rows::{StreamRow, StreamSettings, TenantRow};
+use super::rows::{StreamRow, StreamSettings};
 use super::state::Catalog;
 
 /// The most events that wait, and the longest: they are in memory on every node.
@@ -23,7 +22,7 @@ const EVENT_BYTES: usize = 16 * 1024;
 impl Catalog {
     /// The audit stream, once it was opened.
     pub fn audit_stream(&self) -> Option<&Arc<StreamRow>> {
-        self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == AUDIT_STREAM)
+        self.own_stream(AUDIT_STREAM)
     }
 
     /// Its events that no region has published yet, by number, the oldest first.
@@ -52,11 +51,7 @@ impl Catalog {
         if let Some(stream) = self.audit_stream() {
             return Ok(Outcome::StreamCreated { stream: stream.clone(), created: false });
         }
-        let name = StreamName::new(AUDIT_STREAM).map_err(|error| bad_name(&error))?;
-        self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
-        // One partition: what a region records stays in order.
-        let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
-        self.make_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
+        self.make_own_stream(AUDIT_STREAM, StreamSettings::default(), at)
     }
 }
 

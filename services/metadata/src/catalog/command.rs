@@ -8,6 +8,7 @@ use meridian_types::{
     ClusterUuid, Cursor, Incarnation, NodeId, RegionId, StreamId, StreamName, TenantId, TenantName,
     Timestamp, listed,
 };
+use meridian_wire::v1;
 use uuid::Uuid;
 
 use super::past::Past;
@@ -67,6 +68,8 @@ pub enum Change {
     ChangeAccess(AccessChange),
     /// Keep the audit stream.
     Audit(AuditChange),
+    /// Change what is agreed with those who use the cluster, or bill them.
+    Billing(BillingChange),
     /// Allow the commands of the next feature level.
     RaiseFeatureLevel(u32),
 }
@@ -104,6 +107,76 @@ pub enum AuditChange {
     /// Forget those of these numbers: they are in the stream.
     Published(Vec<u64>),
 }
+
+/// What to change of what is agreed and billed. The same again is no error, nor is taking away what is not there.
+///
+/// `under` is the version of the terms under which the proposer has checked or computed it: refused where that is over.
+#[derive(Clone, Debug, PartialEq)]
+pub enum BillingChange {
+    /// Begin to meter, and make the stream of usage.
+    StartMetering {
+        /// Whole seconds that divide an hour.
+        window_ms: u64,
+    },
+    /// Make an organisation, or have it be so. The first one starts metering.
+    PutOrganisation {
+        /// What the catalog gives is not looked at.
+        organisation: Box<v1::Organisation>,
+        /// Refused where its version is another; 0: where it is there; `None`: any.
+        expected_version: Option<u64>,
+    },
+    /// Drop one and its budgets, by its name.
+    DeleteOrganisation(String),
+    /// Have these be all limits of a tenant or a principal. One on stored or mirrored bytes starts metering.
+    PutQuota(Box<v1::Quota>),
+    /// Have it be without limits.
+    DeleteQuota {
+        /// Empty: it is a principal's.
+        tenant: String,
+        /// Empty: it is a tenant's.
+        principal: String,
+    },
+    /// Make a budget, or have it be so.
+    PutBudget(v1::Budget),
+    /// Drop one.
+    DeleteBudget {
+        /// Whose.
+        organisation: String,
+        /// Which.
+        name: String,
+    },
+    /// Make a rate card, or its next version.
+    PutCard {
+        /// Its name, text and currency.
+        card: v1::RateCard,
+        /// See above.
+        under: u64,
+    },
+    /// Drop one that no organisation has, by its name.
+    DeleteCard(String),
+    /// Give invoices their numbers: all of them, or none.
+    Seal {
+        /// At most one of an organisation.
+        invoices: Vec<v1::Invoice>,
+        /// See above.
+        under: u64,
+    },
+    /// Give a credit note its number.
+    Credit {
+        /// Which.
+        note: Box<v1::Invoice>,
+        /// See above.
+        under: u64,
+    },
+    /// Forget facts: they are safe in the stream of usage.
+    Published {
+        /// The number of the last of them.
+        through: u64,
+    },
+}
+
+/// The messages have no floating numbers.
+impl Eq for BillingChange {}
 
 /// The founding of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

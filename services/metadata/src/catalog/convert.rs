@@ -65,6 +65,7 @@ impl From<&Command> for v1::CatalogCommand {
             }),
             Change::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
             Change::Audit(change) => WireChange::Audit(change.into()),
+            Change::Billing(change) => WireChange::Billing(change.into()),
             Change::RaiseFeatureLevel(level) => {
                 WireChange::RaiseFeatureLevel(v1::CatalogRaiseFeatureLevel { level: *level })
             }
@@ -125,6 +126,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }),
             WireChange::ChangeAccess(change) => Change::ChangeAccess(change.try_into()?),
             WireChange::Audit(change) => Change::Audit(change.try_into()?),
+            WireChange::Billing(change) => Change::Billing(change.try_into()?),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
         Ok(Self { request: request_id(&wire.request_id)?, at: Timestamp(wire.at_ms), change })
@@ -391,6 +393,9 @@ impl From<&Outcome> for v1::CatalogReply {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
             Outcome::AuditNoted => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
+            &Outcome::BillingChanged { changed, revision, first_number } => {
+                WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number })
+            }
             Outcome::FeatureLevelRaised(level) => {
                 WireReply::FeatureLevelRaised(v1::CatalogFeatureLevelRaised { level: *level })
             }
@@ -407,6 +412,7 @@ pub(super) fn reply_to_wire(reply: &Reply) -> v1::CatalogReply {
             reply: Some(WireReply::Refused(v1::CatalogRefused {
                 code: refusal.code.into(),
                 message: refusal.message.clone(),
+                details: refusal.details.clone(),
             })),
         },
     }
@@ -420,7 +426,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> 
     Ok(Ok(match wire.reply.ok_or_else(|| malformed("an empty reply"))? {
         WireReply::Refused(refused) => {
             let code = RefusalCode::try_from(refused.code).unwrap_or(RefusalCode::Unspecified);
-            return Ok(Err(Refusal::new(code, refused.message)));
+            return Ok(Err(Refusal { code, message: refused.message, details: refused.details }));
         }
         WireReply::Founded(founded) => {
             Outcome::Founded(ClusterUuid(uuid("cluster uuid", &founded.cluster_uuid)?))
@@ -441,6 +447,9 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> 
         WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditNoted,
+        WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number }) => {
+            Outcome::BillingChanged { changed, revision, first_number }
+        }
         WireReply::FeatureLevelRaised(raised) => Outcome::FeatureLevelRaised(raised.level),
     }))
 }

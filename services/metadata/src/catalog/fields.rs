@@ -1,9 +1,45 @@
 //! Fields of the catalog's messages that may be out of range or no such thing.
 
-use meridian_types::{Cursor, NameError};
+use std::collections::BTreeMap;
+
+use meridian_access::{PrincipalError, PrincipalName};
+use meridian_types::{Cursor, NameError, TenantName};
 use uuid::Uuid;
 
 use super::refusal::{Refusal, RefusalCode, malformed};
+
+/// The most labels of a row, and the longest key and value in bytes: it is in memory on every node.
+const LABELS: usize = 64;
+const LABEL_KEY_BYTES: usize = 63;
+const LABEL_VALUE_BYTES: usize = 256;
+
+/// `whose`: as "a stream".
+pub(super) fn check_labels(whose: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
+    if labels.len() > LABELS {
+        return Err(malformed(format!("{} labels are too many; {whose} has at most {LABELS}", labels.len())));
+    }
+    for (key, value) in labels {
+        if key.is_empty() || key.len() > LABEL_KEY_BYTES || value.len() > LABEL_VALUE_BYTES {
+            return Err(malformed(format!(
+                "a label's key has 1 to {LABEL_KEY_BYTES} bytes and its value at most {LABEL_VALUE_BYTES}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the name of what is named as tenants are. `what`: as "a budget".
+///
+/// # Errors
+/// [`Refusal`] says what is wrong with it.
+pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+    let bad = |error| Refusal::new(RefusalCode::BadName, format!("{what} is named as tenants are: {error}"));
+    TenantName::new(name).map(drop).map_err(bad)
+}
+
+pub(super) fn principal(name: &str) -> Result<PrincipalName, Refusal> {
+    name.parse().map_err(|error: PrincipalError| malformed(error.to_string()))
+}
 
 pub(super) fn bad_name(error: &NameError) -> Refusal {
     Refusal::new(RefusalCode::BadName, error.to_string())

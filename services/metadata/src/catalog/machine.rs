@@ -6,12 +6,12 @@ use meridian_wire::v1;
 use meridian_wire::v1::catalog_command::Change;
 use prost::Message as _;
 
-use super::MAX_FEATURE_LEVEL;
 use super::command::Command;
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Catalog;
-use crate::machine::{Machine, Unsupported};
+use super::{BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL};
+use crate::machine::{COMMAND_BYTES, Machine, Unsupported};
 
 impl Command {
     /// As it is logged.
@@ -35,6 +35,7 @@ fn decode(command: &[u8]) -> Result<v1::CatalogCommand, Unsupported> {
     let is_known = match &command.change {
         Some(Change::ChangeAccess(access)) => access.change.is_some(),
         Some(Change::Audit(audit)) => audit.change.is_some(),
+        Some(Change::Billing(billing)) => billing.change.is_some(),
         change => change.is_some(),
     };
     if !is_known {
@@ -49,6 +50,13 @@ impl Machine for Catalog {
 
     fn check(command: &[u8]) -> Result<(), Unsupported> {
         decode(command).map(|_| ())
+    }
+
+    fn most_bytes(command: &[u8]) -> usize {
+        match decode(command).map(|command| command.change) {
+            Ok(Some(Change::Billing(_))) => BILLING_COMMAND_BYTES,
+            _ => COMMAND_BYTES,
+        }
     }
 
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Unsupported> {

@@ -1,4 +1,4 @@
-//! The catalog's machine: regions, nodes, tenants, streams, and who may do what.
+//! The catalog's machine: regions, nodes, tenants, streams, who may do what, and what is agreed for bills.
 //!
 //! Flows in: commands, in the order that Raft gives them. Flows out: a reply for each, and the state to read. Must never
 //! do I/O, read a clock or draw a random number: time and request ids are fields of the commands. Maps are persistent
@@ -9,15 +9,22 @@ mod access_changes;
 mod access_wire;
 mod apply;
 mod audit;
+mod billing;
+mod billing_changes;
+mod billing_wire;
 mod command;
 mod convert;
 mod deletions;
 mod fields;
 mod keeping;
 mod machine;
+mod metering;
 mod naming;
 mod nodes;
+mod organisations;
+mod outbox;
 mod past;
+mod quotas;
 mod refusal;
 mod reply;
 mod restore;
@@ -30,12 +37,18 @@ mod tests;
 pub(crate) use machine::reply_from_bytes;
 
 pub use access::Access;
+pub use billing::{Billing, CardRow, OrganisationRow};
+pub use billing_changes::{CARD_BYTES, invoice_number};
 pub use command::{
-    AccessChange, AuditChange, Change, Command, CreateStream, Genesis, RequestId, RestoreRegion,
-    SettleDeletion, UpdateStream,
+    AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
+    RestoreRegion, SettleDeletion, UpdateStream,
 };
+pub use fields::check_name;
 pub use keeping::Keeping;
+pub use metering::HOUR_MS;
+pub use organisations::check_organisation;
 pub use past::Past;
+pub use quotas::QuotaHolder;
 pub use refusal::{Refusal, RefusalCode};
 pub use reply::{Outcome, Reply};
 pub use restore::has_recovered;
@@ -46,7 +59,7 @@ pub use state::Catalog;
 
 /// The highest feature level that this build knows. A new command, or a new field that changes what one does, takes the
 /// next level and is refused below it.
-pub const MAX_FEATURE_LEVEL: u32 = 11;
+pub const MAX_FEATURE_LEVEL: u32 = 12;
 
 /// From this feature level on nodes are added to a founded cluster and removed from it.
 pub const NODES_CHANGE: u32 = 2;
@@ -78,6 +91,12 @@ pub const TRANSACTIONS: u32 = 10;
 /// From this feature level on a stream takes events above 1 MiB, if a label says so. Publishes look at the level, and commands do not: the
 /// catalog has taken any label before, and must go on to judge those commands as it did.
 pub const LARGE_EVENTS: u32 = 11;
+
+/// From this feature level on usage may be metered, and there are organisations, quotas, budgets, rate cards, and a role for them.
+pub const BILLING: u32 = 12;
+
+/// The largest command of billing, in bytes: an invoice for thousands of tenants is one.
+pub const BILLING_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 
 /// A cluster that is founded at this feature level or a later one has ids of streams that most others do not have.
 pub const STREAM_IDS_DIFFER: u32 = 7;

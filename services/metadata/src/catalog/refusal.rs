@@ -1,5 +1,8 @@
 //! Why the catalog changes nothing.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
 use meridian_wire::{ApiError, Reason, v1};
 
 /// Why a command changed nothing, for programs.
@@ -13,11 +16,18 @@ pub struct Refusal {
     pub code: RefusalCode,
     /// What a person reads: what is wrong, and what to do.
     pub message: String,
+    /// For programs: the quota, its limit.
+    pub details: BTreeMap<String, String>,
 }
 
 impl Refusal {
     pub(crate) fn new(code: RefusalCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), details: BTreeMap::new() }
+    }
+
+    pub(super) fn with(mut self, key: &str, value: impl Display) -> Self {
+        self.details.insert(key.to_owned(), value.to_string());
+        self
     }
 }
 
@@ -32,6 +42,9 @@ impl From<Refusal> for ApiError {
             RefusalCode::BadName => Reason::BadName,
             RefusalCode::BadPartitionCount => Reason::BadPartitionCount,
             RefusalCode::VersionConflict => Reason::VersionConflict,
+            RefusalCode::QuotaUsedUp => Reason::QuotaUsedUp,
+            RefusalCode::BillingNotFound => Reason::BillingNotFound,
+            RefusalCode::MonthSealed => Reason::MonthSealed,
             RefusalCode::Unspecified
             | RefusalCode::AlreadyFounded
             | RefusalCode::FeatureLevel
@@ -45,9 +58,11 @@ impl From<Refusal> for ApiError {
             | RefusalCode::AccountNotFound
             | RefusalCode::TenantInUse
             | RefusalCode::LastOwner
+            | RefusalCode::CardInUse
+            | RefusalCode::FactsFull
             | RefusalCode::AuditFull => Reason::CatalogRefused,
         };
-        Self::new(reason, refusal.message)
+        Self { metadata: refusal.details, ..Self::new(reason, refusal.message) }
     }
 }
 

@@ -40,6 +40,15 @@ pub enum Outcome {
     AccessChanged(bool),
     /// The audit stream's events are kept or forgotten.
     AuditNoted,
+    /// What is agreed or billed is as it was asked for.
+    BillingChanged {
+        /// False: it was so already.
+        changed: bool,
+        /// A catalog shows it from this revision on.
+        revision: u64,
+        /// Of a seal or a credit note: the count in the number of the first one. The others follow it.
+        first_number: u64,
+    },
     /// The level in force.
     FeatureLevelRaised(u32),
 }

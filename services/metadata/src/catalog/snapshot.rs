@@ -8,13 +8,13 @@ use meridian_wire::v1;
 use prost::Message as _;
 use uuid::Uuid;
 
-use super::access_wire;
 use super::command::RequestId;
 use super::convert::{reply_from_wire, request_id};
 use super::fields::cursor;
 use super::refusal::Refusal;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::state::{Answered, Catalog, Founded};
+use super::{access_wire, billing_wire};
 use crate::machine::Unsupported;
 
 /// The layout of [`v1::CatalogState`]. Fields may be added under it; a change of meaning takes the next.
@@ -48,6 +48,7 @@ impl Catalog {
                 .map(|(number, event)| v1::CatalogAuditEvent { number: *number, event: event.clone() })
                 .collect(),
             trimmed: self.trimmed.values().map(|before| before.to_bytes().into()).collect(),
+            billing: billing_wire::store(&self.billing),
             ..v1::CatalogState::default()
         };
         access_wire::store(&self.access, &mut state);
@@ -76,6 +77,7 @@ impl Catalog {
             ..Self::default()
         };
         catalog.access = access_wire::restore(&mut state).map_err(refused)?;
+        catalog.billing = billing_wire::restore(state.billing).map_err(refused)?;
         if !state.cluster_uuid.is_empty() {
             let cluster = Uuid::parse_str(&state.cluster_uuid).map_err(|_| bad("its cluster uuid"))?;
             catalog.founded =
@@ -102,6 +104,7 @@ impl Catalog {
             let mut names = catalog.names.get(&stream.tenant).cloned().unwrap_or_default();
             names.insert_mut(stream.name.clone(), stream.id);
             catalog.names.insert_mut(stream.tenant, names);
+            catalog.count_partitions(stream.tenant, 0, stream.settings.partitions);
             catalog.streams.insert_mut(stream.id, Arc::new(stream));
         }
         for deletion in state.deletions {

@@ -12,6 +12,7 @@ use meridian_types::{
 use rpds::RedBlackTreeMapSync;
 
 use super::access::Access;
+use super::billing::Billing;
 use super::command::RequestId;
 use super::reply::Outcome;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
@@ -40,6 +41,9 @@ pub struct Catalog {
     pub(crate) names: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
     /// Events of the audit stream that no region has published yet, by number.
     pub(crate) audit_waiting: RedBlackTreeMapSync<u64, Bytes>,
+    pub(crate) billing: Billing,
+    /// How many the streams of each tenant have together.
+    pub(crate) partitions: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream: u64,
     pub(crate) next_tenant: u32,
     pub(crate) answered: VecDeque<Arc<Answered>>,

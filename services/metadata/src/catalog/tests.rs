@@ -4,6 +4,8 @@
 mod access;
 #[path = "audit_tests.rs"]
 mod audit;
+#[path = "billing_tests.rs"]
+mod billing;
 #[path = "deletions_tests.rs"]
 mod deletions;
 #[path = "keeping_tests.rs"]

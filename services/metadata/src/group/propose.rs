@@ -19,8 +19,6 @@ use crate::machine::{Machine, Unsupported};
 use crate::raft::CommandBytes;
 use crate::store::StoreError;
 
-/// The largest command: a batch of them must fit a message.
-const COMMAND_BYTES: usize = 48 * 1024;
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -63,10 +61,12 @@ pub enum ProposeError {
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     /// The command is too large to be logged.
-    #[error("a command of {bytes} bytes is too large; at most {COMMAND_BYTES} are taken")]
+    #[error("a command of {bytes} bytes is too large; at most {most} are taken")]
     TooLarge {
         /// How large it is.
         bytes: usize,
+        /// How large it may be.
+        most: usize,
     },
 }
 
@@ -137,8 +137,9 @@ impl<M: Machine> Shared<M> {
     /// Has a command ordered and applied. The state here shows it when this returns.
     pub(super) async fn propose(&self, command: Bytes, within: Duration) -> Result<Bytes, ProposeError> {
         M::check(&command)?;
-        if command.len() > COMMAND_BYTES {
-            return Err(ProposeError::TooLarge { bytes: command.len() });
+        let most = M::most_bytes(&command);
+        if command.len() > most {
+            return Err(ProposeError::TooLarge { bytes: command.len(), most });
         }
         let deadline = Instant::now() + within;
         let (index, reply) = self.ask(Request::Command(command), within, deadline).await?;

@@ -7,7 +7,7 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 const PARTS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
 
 /// What lines come from: the crates of this program, by the names that they have in `tracing`, and others'.
-const CRATES: [&str; 19] = [
+const CRATES: [&str; 23] = [
     "meridian",
     "meridian_access",
     "meridian_batch",
@@ -15,10 +15,14 @@ const CRATES: [&str; 19] = [
     "meridian_coordination",
     "meridian_files",
     "meridian_gateway",
+    "meridian_invoice",
     "meridian_kafka",
+    "meridian_ledger",
     "meridian_metadata",
     "meridian_mirror",
     "meridian_node",
+    "meridian_quota",
+    "meridian_rating",
     "meridian_region",
     "meridian_sdk",
     "meridian_shard",
@@ -115,8 +119,8 @@ mod tests {
             let Ok(text) = std::fs::read_to_string(manifest) else { continue };
             let table: toml::Table = text.parse().unwrap();
             let name = table["package"]["name"].as_str().unwrap().replace('-', "_");
-            let is_in_no_node =
-                ["meridian_backup", "meridian_cli", "meridian_import"].contains(&name.as_str());
+            let is_in_no_node = ["meridian_backup", "meridian_cli", "meridian_import", "meridian_sinks"]
+                .contains(&name.as_str());
             assert!(CRATES.contains(&name.as_str()) || is_in_no_node, "{name}");
         }
     }

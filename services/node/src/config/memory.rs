@@ -1,8 +1,8 @@
 //! What the limits of a configuration add up to.
 
 use meridian_gateway::{
-    CURSOR_BYTES, DECODED_BYTES, DIGEST_BYTES, GROUPS_BEYOND_LIMIT, OPENED_BYTES, READ_BYTES,
-    REFUSED_AT_ONCE, SHARED_ANSWER_BYTES,
+    CURSOR_BYTES, DECODED_BYTES, DIGEST_BYTES, GROUPS_BEYOND_LIMIT, HELD_BACK_BYTES, OPENED_BYTES,
+    READ_BYTES, REFUSED_AT_ONCE, SHARED_ANSWER_BYTES, USAGE_BYTES,
 };
 
 use super::telemetry::TRACED_BYTES;
@@ -57,6 +57,8 @@ impl NodeConfig {
     ///   digests of many lanes do;
     /// - twice the bytes on their way to subscribers: as they were read, and as they are sent; and what batches take beyond that which
     ///   are given in parts; and answers that are kept for other readers of the same stream;
+    /// - the first batches of publishers that wait for their quotas;
+    /// - usage frames on their way into the log and out of it, but not the books that they add up to;
     /// - the keys of readers that want the latest event of each;
     /// - consumer groups and work queues, with what of them is on its way into the logs;
     /// - for each connection its window, also of those that are being refused, for each request what HTTP/2 holds of its answer, for
@@ -97,7 +99,9 @@ impl NodeConfig {
             CURSOR_BYTES,
             DIGEST_BYTES,
             OPENED_BYTES,
+            HELD_BACK_BYTES,
             SHARED_ANSWER_BYTES,
+            USAGE_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,
             self.listen.kafka.map_or(0, |_| KAFKA_GROUPS),

@@ -1,12 +1,13 @@
 //! Implements the listener's traits.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use meridian_access::{Proof, Signature};
-use meridian_gateway::{GivenLane, Guest, LaneExtent, LanePart};
+use meridian_gateway::{GivenLane, Guest, LaneExtent, LanePart, Traffic};
 use meridian_kafka::{
-    Broker, Bus, Caller, Extent, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView, Wanted,
-    World,
+    Broker, Bus, Caller, Extent, Flow, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView,
+    Wanted, World,
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Lane, NodeId, StreamId, TenantName, Timestamp};
@@ -73,6 +74,13 @@ impl NodeCaller {
             Some(Broker { node, host, port })
         };
         addresses.filter_map(broker).collect()
+    }
+}
+
+const fn traffic(flow: Flow) -> Traffic {
+    match flow {
+        Flow::In => Traffic::In,
+        Flow::Out => Traffic::Out,
     }
 }
 
@@ -181,6 +189,22 @@ impl Caller for NodeCaller {
     async fn until_grown(&self, lanes: &[Wanted]) {
         let lanes: Vec<Lane> = lanes.iter().map(|wanted| wanted.lane).collect();
         self.guest.until_grown(&lanes).await;
+    }
+
+    fn throttle(&self, flow: Flow) -> Duration {
+        self.guest.throttle(traffic(flow))
+    }
+
+    async fn until_turn(&self, flow: Flow) {
+        self.guest.until_turn(traffic(flow)).await;
+    }
+
+    fn egress_limit(&self) -> Option<u64> {
+        self.guest.egress_limit()
+    }
+
+    fn count_answered(&self, stream: StreamId, bytes: u64) {
+        self.guest.count_answered(stream, bytes);
     }
 
     fn coordinator(&self, group: &str) -> Option<NodeId> {

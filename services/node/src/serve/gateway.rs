@@ -107,6 +107,9 @@ impl Clients {
         beside.spawn(gateway.clone().keep_logs_of_groups_short());
         beside.spawn(gateway.clone().keep_transactions_ending());
         beside.spawn(gateway.clone().keep_looking_for_missed());
+        beside.spawn(gateway.clone().keep_quotas());
+        beside.spawn(gateway.clone().keep_metering());
+        beside.spawn(gateway.clone().keep_watching_budgets());
         let (routes, health) =
             routes(&gateway).await.map_err(|error| ServeError::Server(error.to_string()))?;
         let (open, close) = (CancellationToken::new(), CancellationToken::new());
@@ -188,7 +191,7 @@ impl Clients {
         self.gateway.drain();
         self.close.cancel();
         tokio::join!(end(&mut self.server), end(&mut self.kafka));
-        Box::pin(self.gateway.finish_audit()).await;
+        tokio::join!(Box::pin(self.gateway.finish_audit()), Box::pin(self.gateway.finish_metering()));
     }
 }
 

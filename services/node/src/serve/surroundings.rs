@@ -15,7 +15,7 @@ use meridian_wire::v1;
 use nix::sys::statvfs::statvfs;
 
 use super::admin::metrics_text;
-use super::{Node, Serving};
+use super::{Node, Serving, usage_reports};
 use crate::disk_syncs::DiskSyncs;
 use crate::folder::Layout;
 use crate::tls::NodeTls;
@@ -116,6 +116,14 @@ impl Surroundings for NodeSurroundings {
             free: system.blocks_available().saturating_mul(block),
             index: taken_by(&self.index)?,
         })
+    }
+
+    fn saved_reports(&self) -> io::Result<Vec<u8>> {
+        usage_reports::load(&self.data)
+    }
+
+    fn save_reports(&self, reports: &[u8]) -> io::Result<()> {
+        usage_reports::save(&self.data, reports)
     }
 }
 

@@ -132,6 +132,10 @@ async fn every_change_is_recorded_before_it_is_made_and_after() {
     let _ = owner.does("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
     let restored = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
     let _ = owner.does("ClusterService/RestoreRegion", restored).await;
+    for billing in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
+        // It has no fields, so it reads as any request.
+        let _ = owner.does(billing.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {}).await;
+    }
 
     let events = read(&node, &key).await.unwrap();
     for stage in [AuditStage::Requested, AuditStage::Completed] {

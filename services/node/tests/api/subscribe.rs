@@ -32,7 +32,7 @@ impl Reader {
         Self::start(node, start).await
     }
 
-    async fn start(node: &TestNode, start: v1::SubscribeStart) -> Self {
+    pub async fn start(node: &TestNode, start: v1::SubscribeStart) -> Self {
         let (requests, outgoing) = mpsc::channel(16);
         requests
             .send(v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) })

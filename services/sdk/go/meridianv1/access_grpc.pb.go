@@ -42,8 +42,9 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Principals are named user:NAME@example.com, service:NAME or node:ID. A role is viewer, publisher, consumer, developer, operator,
-// auditor or owner; a permission view, publish, consume, manage-streams, operate, manage-access or audit. A resource is cluster,
-// TENANT/*, TENANT/STREAM, TENANT/PREFIX* or, for viewer and consumer, one consumer group: TENANT/STREAM@GROUP.
+// auditor, billing (on the cluster alone) or owner; a permission view, publish, consume, manage-streams, operate, manage-access, audit or
+// manage-billing. A resource is cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or, for viewer and consumer, one consumer group:
+// TENANT/STREAM@GROUP.
 //
 // A caller shows its API key as metadata, `authorization: Bearer mk_…`, or a certificate on its connection. Without either that is valid
 // it gets UNAUTHENTICATED, without the permission PERMISSION_DENIED, where the cluster wants to know who calls. To create the same again is no error, nor to delete what
@@ -226,8 +227,9 @@ func (c *accessServiceClient) DeleteGrant(ctx context.Context, in *DeleteGrantRe
 // for forward compatibility.
 //
 // Principals are named user:NAME@example.com, service:NAME or node:ID. A role is viewer, publisher, consumer, developer, operator,
-// auditor or owner; a permission view, publish, consume, manage-streams, operate, manage-access or audit. A resource is cluster,
-// TENANT/*, TENANT/STREAM, TENANT/PREFIX* or, for viewer and consumer, one consumer group: TENANT/STREAM@GROUP.
+// auditor, billing (on the cluster alone) or owner; a permission view, publish, consume, manage-streams, operate, manage-access, audit or
+// manage-billing. A resource is cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or, for viewer and consumer, one consumer group:
+// TENANT/STREAM@GROUP.
 //
 // A caller shows its API key as metadata, `authorization: Bearer mk_…`, or a certificate on its connection. Without either that is valid
 // it gets UNAUTHENTICATED, without the permission PERMISSION_DENIED, where the cluster wants to know who calls. To create the same again is no error, nor to delete what

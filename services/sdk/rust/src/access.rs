@@ -4,42 +4,11 @@ use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::v1::{self, Grant};
 use tonic::{Response, Status};
 
+use crate::calls::{all, one};
 use crate::client::Channel;
 use crate::{Admin, SdkError};
 
 type Access = AccessServiceClient<Channel>;
-
-/// Reads a list, page by page.
-macro_rules! all {
-    ($admin:expr, $call:ident, $request:ident, $rows:ident) => {{
-        let (mut all, mut page_token) = (Vec::new(), String::new());
-        loop {
-            let request = v1::$request { page_size: 0, page_token };
-            let call = |mut access: Access| {
-                let request = request.clone();
-                async move { access.$call(request).await }
-            };
-            let answer = $admin.access(call).await?;
-            all.extend(answer.$rows);
-            if answer.next_page_token.is_empty() {
-                return Ok(all);
-            }
-            page_token = answer.next_page_token;
-        }
-    }};
-}
-
-/// Makes one call.
-macro_rules! one {
-    ($admin:expr, $call:ident, $request:expr) => {{
-        let request = $request;
-        let call = |mut access: Access| {
-            let request = request.clone();
-            async move { access.$call(request).await }
-        };
-        $admin.access(call).await
-    }};
-}
 
 impl Admin {
     async fn access<T, F>(&self, call: impl Fn(Access) -> F) -> Result<T, SdkError>
@@ -56,7 +25,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn who_am_i(&self) -> Result<v1::WhoAmIResponse, SdkError> {
-        one!(self, who_am_i, v1::WhoAmIRequest {})
+        one!(self.access, who_am_i, v1::WhoAmIRequest {})
     }
 
     /// Whether a principal may do something; without one, this client.
@@ -71,7 +40,7 @@ impl Admin {
     ) -> Result<v1::CheckAccessResponse, SdkError> {
         let principal = principal.unwrap_or_default().to_owned();
         let (permission, resource) = (permission.to_owned(), resource.to_owned());
-        one!(self, check_access, v1::CheckAccessRequest { principal, permission, resource })
+        one!(self.access, check_access, v1::CheckAccessRequest { principal, permission, resource })
     }
 
     /// Makes a tenant. False: it was there.
@@ -79,7 +48,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn create_tenant(&self, name: &str) -> Result<bool, SdkError> {
-        Ok(one!(self, create_tenant, v1::CreateTenantRequest { name: name.to_owned() })?.created)
+        Ok(one!(self.access, create_tenant, v1::CreateTenantRequest { name: name.to_owned() })?.created)
     }
 
     /// The tenants in which this client may do anything.
@@ -87,7 +56,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn list_tenants(&self) -> Result<Vec<v1::Tenant>, SdkError> {
-        all!(self, list_tenants, ListTenantsRequest, tenants)
+        all!(self.access, list_tenants, v1::ListTenantsRequest::default(), tenants)
     }
 
     /// Drops a tenant that has no streams. False: it was not there.
@@ -95,7 +64,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn delete_tenant(&self, name: &str) -> Result<bool, SdkError> {
-        Ok(one!(self, delete_tenant, v1::DeleteTenantRequest { name: name.to_owned() })?.deleted)
+        Ok(one!(self.access, delete_tenant, v1::DeleteTenantRequest { name: name.to_owned() })?.deleted)
     }
 
     /// Makes a service account, or changes its description. False: it was so already.
@@ -105,7 +74,7 @@ impl Admin {
     pub async fn create_service_account(&self, name: &str, description: &str) -> Result<bool, SdkError> {
         let (name, description) = (name.to_owned(), description.to_owned());
         let request = v1::CreateServiceAccountRequest { name, description };
-        Ok(one!(self, create_service_account, request)?.changed)
+        Ok(one!(self.access, create_service_account, request)?.changed)
     }
 
     /// The service accounts.
@@ -113,7 +82,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn list_service_accounts(&self) -> Result<Vec<v1::ServiceAccount>, SdkError> {
-        all!(self, list_service_accounts, ListServiceAccountsRequest, service_accounts)
+        all!(self.access, list_service_accounts, v1::ListServiceAccountsRequest::default(), service_accounts)
     }
 
     /// Drops a service account, its keys and its grants. False: it was not there.
@@ -122,7 +91,7 @@ impl Admin {
     /// [`SdkError`].
     pub async fn delete_service_account(&self, name: &str) -> Result<bool, SdkError> {
         let request = v1::DeleteServiceAccountRequest { name: name.to_owned() };
-        Ok(one!(self, delete_service_account, request)?.deleted)
+        Ok(one!(self.access, delete_service_account, request)?.deleted)
     }
 
     /// Makes an API key, which is shown this once. `expires_at_ms` 0: it does not expire. A try that broke off may have made
@@ -136,7 +105,7 @@ impl Admin {
         expires_at_ms: u64,
     ) -> Result<v1::CreateApiKeyResponse, SdkError> {
         let principal = principal.to_owned();
-        one!(self, create_api_key, v1::CreateApiKeyRequest { principal, expires_at_ms })
+        one!(self.access, create_api_key, v1::CreateApiKeyRequest { principal, expires_at_ms })
     }
 
     /// The API keys, without their secrets.
@@ -144,7 +113,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn list_api_keys(&self) -> Result<Vec<v1::ApiKey>, SdkError> {
-        all!(self, list_api_keys, ListApiKeysRequest, keys)
+        all!(self.access, list_api_keys, v1::ListApiKeysRequest::default(), keys)
     }
 
     /// Has a key count no more. False: it was not there.
@@ -152,7 +121,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn revoke_api_key(&self, id: &str) -> Result<bool, SdkError> {
-        Ok(one!(self, revoke_api_key, v1::RevokeApiKeyRequest { id: id.to_owned() })?.revoked)
+        Ok(one!(self.access, revoke_api_key, v1::RevokeApiKeyRequest { id: id.to_owned() })?.revoked)
     }
 
     /// Gives a role to a principal. False: it had it.
@@ -160,7 +129,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn create_grant(&self, grant: Grant) -> Result<bool, SdkError> {
-        Ok(one!(self, create_grant, v1::CreateGrantRequest { grant: Some(grant.clone()) })?.created)
+        Ok(one!(self.access, create_grant, v1::CreateGrantRequest { grant: Some(grant.clone()) })?.created)
     }
 
     /// The grants that this client may take away.
@@ -168,7 +137,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn list_grants(&self) -> Result<Vec<Grant>, SdkError> {
-        all!(self, list_grants, ListGrantsRequest, grants)
+        all!(self.access, list_grants, v1::ListGrantsRequest::default(), grants)
     }
 
     /// Takes a role away. False: the principal had it not.
@@ -176,6 +145,6 @@ impl Admin {
     /// # Errors
     /// [`SdkError`].
     pub async fn delete_grant(&self, grant: Grant) -> Result<bool, SdkError> {
-        Ok(one!(self, delete_grant, v1::DeleteGrantRequest { grant: Some(grant.clone()) })?.deleted)
+        Ok(one!(self.access, delete_grant, v1::DeleteGrantRequest { grant: Some(grant.clone()) })?.deleted)
     }
 }

@@ -25,6 +25,8 @@ mod admin;
 mod api_key;
 mod backoff;
 mod batches;
+mod billing;
+mod calls;
 mod client;
 mod consumer;
 mod digests;

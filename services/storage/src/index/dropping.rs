@@ -123,6 +123,7 @@ impl Index {
         self.count_dead(dead, now, &mut batch);
         cache.forget();
         self.kv.write(batch)?;
+        self.changes().note(state.shard, [lane]);
         Ok(trimmed)
     }
 
@@ -273,6 +274,7 @@ impl Index {
             state.end = dropped.end;
             state.last_hlc = state.last_hlc.max(dropped.last_hlc);
             state.events = state.events.saturating_add(events);
+            self.changes().note_skipped(lane, state.bytes..state.bytes.saturating_add(bytes));
             state.bytes = state.bytes.saturating_add(bytes);
             state.dropped_bytes = state.dropped_bytes.saturating_add(bytes);
             skipped.events += events;
@@ -290,6 +292,9 @@ impl Index {
         batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
         cache.forget();
         self.kv.write(batch)?;
+        let lanes =
+            run.lanes().map(|(stream, partition, _)| Lane { stream, partition, origin: shard.origin });
+        self.changes().note(shard, lanes);
         Ok(skipped)
     }
 

@@ -10,6 +10,7 @@
 //! [`MemoryKeyValue`] in simulations; one conformance suite is run by both.
 
 mod apply;
+mod changes;
 #[cfg(test)]
 mod conformance;
 mod dead_files;
@@ -29,6 +30,7 @@ mod transactions_reading;
 mod typed;
 
 pub use apply::{FrameEffects, ProducerBatch};
+pub use changes::LaneChanges;
 pub use dead_files::DeadBytes;
 pub use dropping::{Settled, Skipped, Trimmed};
 pub use error::IndexError;

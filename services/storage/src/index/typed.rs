@@ -8,6 +8,7 @@ use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId,
 use parking_lot::Mutex;
 
 use super::apply::{FrameEffects, Run};
+use super::changes::LaneChanges;
 use super::dead_files::{DeadBytes, DeadFiles};
 use super::keys::{self, DROPPING_FORMAT, FORMAT, FORMAT_KEY, Family, StoredFormat, WHOLE_FORMAT};
 use super::row_cache::RowCache;
@@ -37,6 +38,7 @@ pub struct Index {
     checkpointed: Mutex<BTreeMap<ShardId, AppliedMark>>,
     /// What is stamped, and held while that changes.
     format: (AtomicU32, Mutex<()>),
+    changes: LaneChanges,
 }
 
 /// A frame of a lane and where it lies.
@@ -101,7 +103,8 @@ impl Index {
         let dead = Mutex::new(DeadBytes::read_all(&*kv)?);
         let stamped = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
         let format = (AtomicU32::new(stamped.map_or(WHOLE_FORMAT, u32::from_le_bytes)), Mutex::default());
-        let index = Self { kv, applying: Default::default(), dead, checkpointed: Mutex::default(), format };
+        let (applying, checkpointed, changes) = Default::default();
+        let index = Self { kv, applying, dead, checkpointed, format, changes };
         // Nothing was written since the crash or the close, so all that is there is durable.
         *index.checkpointed.lock() = index.shards()?.into_iter().collect();
         Ok(index)
@@ -128,6 +131,8 @@ impl Index {
             run.add(frame)?;
         }
         let dead = run.write()?;
+        let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
+        self.changes.note(shard, events.map(|frame| frame.header.lane()));
         let Some(last) = frames.last().filter(|_| !dead.is_empty()) else { return Ok(()) };
         let mut batch = Batch::default();
         self.count_dead(dead, last.header.hlc.time(), &mut batch);
@@ -246,6 +251,11 @@ impl Index {
     /// All lanes, by (stream, partition, origin).
     pub fn all_lanes(&self) -> Result<Vec<(Lane, LaneState)>, IndexError> {
         self.lanes_in(&KeyRange::all())
+    }
+
+    /// What has happened to lanes lately.
+    pub fn changes(&self) -> &LaneChanges {
+        &self.changes
     }
 
     /// The frame that holds an offset. None: the lane has not come so far, or not from so far back.

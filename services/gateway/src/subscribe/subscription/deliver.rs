@@ -13,6 +13,7 @@ use v1::subscribe_response::Response as Out;
 
 use super::learn::KnownKeys;
 use super::{End, Subscription, signed};
+use crate::gateway::quota_table::limit::Limit;
 use crate::region::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
 use crate::region::peers::PeerError;
 use crate::region::read_source::ReadSource;
@@ -44,7 +45,7 @@ impl Subscription {
         self.hear_all();
         for _ in 0..self.plan.due().min(LANES_TOGETHER) {
             match self.give_next(out).await {
-                Ok(true) if self.credit > 0 => {}
+                Ok(true) if self.credit > 0 && self.payer().wait(&[Limit::Egress]).is_zero() => {}
                 Ok(_) => break,
                 Err(End::Error(error)) => {
                     // What was read before is given all the same.
@@ -190,6 +191,7 @@ impl Subscription {
         self.gateway.metrics().delivered_events.inc_by(events);
         self.gateway.metrics().delivered_bytes.inc_by(bytes);
         self.gateway.stream_counts().of(lane.stream).delivered(events, bytes);
+        self.gateway.count_read((self.row.tenant, lane.stream), bytes, 0);
     }
 
     async fn pack(&mut self, out: &ResponseStream<Answers>, part: delivery_format::Part) -> Result<(), End> {
@@ -226,9 +228,10 @@ impl Subscription {
             return Ok(None);
         }
         let (format, most, bytes) = (self.format, self.format.room_for_parts(batch), batch.batch.len());
+        let budget = self.opened_budget();
         let mut room = tokio::select! {
             () = out.answers.closed() => return Err(End::Gone),
-            room = self.gateway.budgets().opened.acquire(most) => room.unwrap_or_default(),
+            room = budget.acquire(most) => room.unwrap_or_default(),
         };
         let (batch, newest) = (batch.clone(), self.keys.as_ref().map(KnownKeys::newest));
         let open = move || -> Result<Parts, ApiError> {
@@ -256,7 +259,7 @@ impl Subscription {
     /// Reads the next batches of a lane, with their permit; none: it must be read elsewhere, or later.
     async fn read(&mut self, due: DueRead, out: &ResponseStream<Answers>) -> Result<Option<LaneRead>, End> {
         let gateway = &self.gateway.clone();
-        let (budget, limit) = (&gateway.budgets().delivery, self.read_at_once());
+        let (budget, limit) = self.read_at_once();
         let DueRead { lane, shard, from, source } = due;
         let read = || async move {
             let read = match source {
@@ -267,7 +270,7 @@ impl Subscription {
             };
             read.map(committed)
         };
-        let read = self.while_alive(out, read_with_room(budget, limit, read)).await?;
+        let read = self.while_alive(out, read_with_room(&budget, limit, read)).await?;
         match (read, source) {
             (Ok(read), _) => {
                 self.repairs.whole(lane);
@@ -294,13 +297,6 @@ impl Subscription {
                 Ok(None)
             }
         }
-    }
-
-    /// What may be read of a lane at once.
-    fn read_at_once(&self) -> usize {
-        let credit = usize::try_from(self.credit.max(0)).unwrap_or(usize::MAX);
-        let most = usize::try_from(self.gateway.budgets().delivery.capacity()).unwrap_or(usize::MAX);
-        self.gateway.config().subscriber_buffer_bytes.min(credit).min(most).max(1)
     }
 
     /// Waits for a read, which may take long for want of memory. Meanwhile the reader gets signs of life.
@@ -347,10 +343,10 @@ impl Subscription {
             self.far.know(held, Instant::now());
         }
         let from = due.from.max(gateway.first_untrimmed(lane));
-        let (budget, limit) = (&gateway.budgets().delivery, self.read_at_once());
+        let (budget, limit) = self.read_at_once();
         while let Some(holder) = self.far.holder(lane, from, missing).cloned() {
             let read = || gateway.peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
-            match self.while_alive(out, read_with_room(budget, limit, read)).await? {
+            match self.while_alive(out, read_with_room(&budget, limit, read)).await? {
                 Ok((mut batches, _, room)) => {
                     // The rest is read here.
                     batches.retain(|batch| batch.events > 0 && batch.base < missing.before);

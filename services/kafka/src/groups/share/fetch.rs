@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep_until};
 use super::acknowledge::{Acknowledgements, CLOSES, OPENS, acknowledge, close, resume, said_of, sharer};
 use super::records::{Record, batches};
 use super::{Refused, told};
-use crate::Caller;
 use crate::coordinator::assignors::TopicPartition;
 use crate::coordinator::share::holding::{Lease, Said};
 use crate::coordinator::share::sharing::{EVENTS, Sharing, give_back};
@@ -25,6 +24,7 @@ use crate::groups::bus_groups::stream_ref;
 use crate::groups::{per_topic, rights};
 use crate::session::Session;
 use crate::topic::find;
+use crate::{Caller, Flow};
 
 /// The longest wait. That a client is gone shows only after it, and until then the events that it has wait too.
 const WAIT: Duration = Duration::from_secs(5);
@@ -49,7 +49,8 @@ pub(crate) async fn share_fetch<C: Caller>(
 ) -> ShareFetchResponse {
     let answered = answer(session, request).await;
     let (error, message) = told(&answered);
-    answered.unwrap_or_default().with_error_code(error).with_error_message(message)
+    let response = answered.unwrap_or_default().with_error_code(error).with_error_message(message);
+    response.with_throttle_time_ms(Flow::Out.throttle_ms(session.caller()))
 }
 
 async fn answer<C: Caller>(
@@ -202,6 +203,8 @@ impl<C: Caller> Fetch<'_, C> {
             Ok(v1::ReceiveResponse { events }) => Ok(events),
             // It was deleted while the member waited, whose next call makes it anew.
             Err(error) if error.reason == Reason::GroupNotFound => Ok(Vec::new()),
+            // The answer says for how long.
+            Err(error) if error.reason == Reason::QuotaExceeded => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }

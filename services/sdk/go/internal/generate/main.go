@@ -31,7 +31,7 @@ const (
 )
 
 // What clients call, and what that is made of.
-var interfaces = []string{"common", "events", "streams", "groups", "queues", "access", "cluster"}
+var interfaces = []string{"common", "events", "streams", "groups", "queues", "access", "cluster", "terms", "invoice", "usage", "billing"}
 
 func main() {
 	log.SetFlags(0)

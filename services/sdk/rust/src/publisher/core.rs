@@ -365,6 +365,10 @@ impl<W: Waiters> Core<W> {
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
+        // A node answers all that it has taken before it ends a stream for a quota.
+        if let Some(Fault::Retry { reason: Some(Reason::QuotaExceeded), .. }) = fault {
+            self.never_sent(node);
+        }
         self.links.remove(&node);
         self.attempts.retain(|_, attempt| attempt.node != node);
         for partition in self.partitions.iter_mut().filter(|partition| partition.is_at(node)) {
@@ -379,7 +383,9 @@ impl<W: Waiters> Core<W> {
 
     /// A connection to that node ended without having come up: what was taken for it was sent to nobody.
     pub(crate) fn never_sent(&mut self, node: NodeIndex) {
-        for attempt in self.attempts.values().filter(|attempt| attempt.node == node && !attempt.left) {
+        for attempt in self.attempts.values_mut().filter(|attempt| attempt.node == node && !attempt.left) {
+            // So that no try is taken back twice.
+            attempt.left = true;
             let window = &mut self.partitions[attempt.partition].window;
             if let Some(batch) = window.iter_mut().find(|batch| batch.sequence == attempt.sequence) {
                 batch.tries = batch.tries.saturating_sub(1);

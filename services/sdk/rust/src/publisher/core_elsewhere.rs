@@ -64,6 +64,25 @@ fn what_may_be_stored_is_sent_again_where_the_caller_allows_it() {
 }
 
 #[test]
+fn what_a_quota_has_turned_away_is_not_in_doubt_but_for_an_earlier_try() {
+    let quota = Fault::Retry { after: None, reason: Some(Reason::QuotaExceeded), text: String::new() };
+    for (first, in_doubt) in [(&quota, 0), (&Fault::broken("connection reset"), 1)] {
+        let mut bench = Bench::ready();
+        _ = bench.push();
+        for (fault, came_up) in [(first, true), (&quota, false)] {
+            assert_eq!(bench.send().len(), 1);
+            if !came_up {
+                bench.core.never_sent(NODE);
+            }
+            bench.core.on_disconnected(NODE, Some(fault));
+            bench.core.on_connected(bench.now, NODE);
+        }
+        bench.go_elsewhere(false);
+        assert_eq!(bench.outcomes().len(), in_doubt);
+    }
+}
+
+#[test]
 fn what_was_taken_for_a_connection_that_never_came_up_was_sent_to_nobody() {
     let mut bench = Bench::ready();
     (0..2).for_each(|_| _ = bench.push());

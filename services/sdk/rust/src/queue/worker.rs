@@ -10,9 +10,10 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use meridian_types::{Hlc, Lane, Offset, Timestamp};
 use meridian_wire::v1::settlement::Outcome;
-use meridian_wire::{Reason, v1};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
+use tonic::{Response, Status};
 
 use super::core::{Core, Effect, Input, Leased, Rules};
 use super::{Job, JobError, WorkerOptions};
@@ -230,6 +231,15 @@ fn last_words(panic: &(dyn Any + Send)) -> String {
     format!("the function panicked: {}", text.unwrap_or("it did not say why"))
 }
 
+/// A worker over its quota has not failed, however long that lasts: it waits as it is told, for `longest` at most, and asks again.
+async fn none_for_now(status: Status, longest: Duration) -> Result<Response<v1::ReceiveResponse>, Status> {
+    let error = ApiError::from_status(&status).filter(|error| error.reason == Reason::QuotaExceeded);
+    let Some(error) = error else { return Err(status) };
+    tracing::debug!(%error, "no events come for now");
+    tokio::time::sleep(error.retry_after.unwrap_or(longest).min(longest)).await;
+    Ok(Response::new(v1::ReceiveResponse::default()))
+}
+
 /// Calls of one worker.
 struct Calls {
     client: Client,
@@ -257,7 +267,12 @@ impl Calls {
                 lease_ms: self.lease_ms,
                 lanes: Vec::new(),
             };
-            async move { queues(channel).receive(request).await }
+            async move {
+                match queues(channel).receive(request).await {
+                    Err(status) => none_for_now(status, longest).await,
+                    received => received,
+                }
+            }
         };
         let answer = self.client.call(longest + options.attempt_timeout, ask).await?.value;
         answer.events.into_iter().map(leased).collect()

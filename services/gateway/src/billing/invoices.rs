@@ -1,0 +1,150 @@
+//! The calls that show invoices and prove them.
+
+use meridian_access::Resource;
+use meridian_invoice::Explanation;
+use meridian_ledger::Books;
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::requests::{PAGE, bad_token, given, invalid, page, read_month};
+use super::sight::Sight;
+use crate::gateway::Gateway;
+use crate::region::own_replicas::blocking;
+
+/// Whether a sealed invoice or credit note is what a list asks for, and the caller's to see.
+fn is_listed(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, sight: &Sight) -> bool {
+    let fits = |asked: &str, own: &str| asked.is_empty() || asked == own;
+    sight.owns(invoice.organisation_id)
+        && fits(&request.organisation, &invoice.organisation)
+        && fits(&request.month, &invoice.month)
+}
+
+/// A page's token is the number of its first row, so those that are sealed meanwhile move nothing.
+fn list(
+    books: &Books,
+    request: &v1::ListInvoicesRequest,
+    sight: &Sight,
+) -> Result<v1::ListInvoicesResponse, ApiError> {
+    let token = &request.page_token;
+    let rows = books
+        .facts()
+        .invoices()
+        .iter()
+        .rev()
+        .map(AsRef::as_ref)
+        .filter(|invoice| is_listed(invoice, request, sight));
+    let rows = rows.skip_while(|invoice| !token.is_empty() && invoice.number != *token);
+    let (invoices, next_page_token) =
+        page(rows.map(meridian_invoice::summary), (request.page_size, PAGE), |invoice| {
+            invoice.number.clone()
+        });
+    if invoices.is_empty() && !token.is_empty() {
+        return Err(bad_token());
+    }
+    Ok(v1::ListInvoicesResponse { invoices, next_page_token })
+}
+
+impl Gateway {
+    /// Runs `f` on the invoice that a request names, and on the books that it was found in.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED for one that is not the caller's, whether it is there or not.
+    async fn with_invoice<T: Send + 'static>(
+        &self,
+        named: Option<v1::InvoiceRef>,
+        f: impl FnOnce(&Books, v1::Invoice) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (named, sight) = (given(named, "invoice")?, self.sight()?);
+        let mut present = self.present_month();
+        if named.number.is_empty() {
+            if named.organisation.is_empty() {
+                return Err(invalid("an invoice is named by its number, or by its organisation and month"));
+            }
+            self.may_as_owner(&sight.state, &named.organisation)?;
+            self.metered_month(&sight.state, &named.month)?;
+            present = self.metered_month(&sight.state, "")?;
+        }
+        let found = self.with_books(move |books| match meridian_invoice::find(books, &named, present) {
+            Ok(invoice) => sight.owns(invoice.organisation_id).then(|| f(books, invoice)),
+            Err(error) if named.number.is_empty() => {
+                let whose = meridian_invoice::whose(books, &named, present);
+                whose.is_none_or(|id| sight.owns(id)).then_some(Err(error))
+            }
+            Err(error) => sight.is_of_all().then_some(Err(error)),
+        });
+        found.await?.unwrap_or_else(|| {
+            // The grant may have come meanwhile.
+            self.may(&Resource::Cluster)?;
+            Err(ApiError::new(Reason::NotReady, "the caller's grants have just changed; try again"))
+        })
+    }
+
+    pub(super) async fn get_invoice(
+        &self,
+        request: v1::GetInvoiceRequest,
+    ) -> Result<v1::GetInvoiceResponse, ApiError> {
+        let format = v1::get_invoice_request::Format::try_from(request.format);
+        let format = format
+            .map_err(|_| invalid(format!("this node knows no format {}; upgrade it", request.format)))?;
+        let found = self.with_invoice(request.invoice, |books, invoice| {
+            let all = books.facts().invoices_of(invoice.organisation_id).iter();
+            let notes = all.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
+            let notes = notes.map(|note| meridian_invoice::summary(note)).collect();
+            Ok((invoice, notes))
+        });
+        let (invoice, credit_notes) = found.await?;
+        // A long file is not to hold up the books.
+        blocking(move || {
+            let file = meridian_invoice::render(&invoice, format);
+            let mut answer =
+                v1::GetInvoiceResponse { invoice: Some(invoice), credit_notes, ..Default::default() };
+            if let Some(file) = file {
+                (answer.file, answer.file_name) = (file.bytes, file.name);
+                answer.media_type = file.media_type.to_owned();
+            }
+            Ok(answer)
+        })
+        .await
+    }
+
+    pub(super) async fn list_invoices(
+        &self,
+        request: v1::ListInvoicesRequest,
+    ) -> Result<v1::ListInvoicesResponse, ApiError> {
+        let sight = self.sight()?;
+        if !request.month.is_empty() {
+            read_month(&request.month)?;
+        }
+        if sight.state.billing().metering().is_none() {
+            return Ok(v1::ListInvoicesResponse::default());
+        }
+        self.with_books(move |books| list(books, &request, &sight)).await?
+    }
+
+    pub(super) async fn check_invoice(
+        &self,
+        request: v1::CheckInvoiceRequest,
+    ) -> Result<v1::CheckInvoiceResponse, ApiError> {
+        let sealed = self.with_invoice(request.invoice, |_, invoice| Ok(invoice)).await?;
+        if sealed.number.is_empty() {
+            let v1::Invoice { organisation, month, .. } = sealed;
+            let message = format!(
+                "the invoice of {organisation} for {month} is a draft; only a sealed one can be replayed"
+            );
+            return Err(ApiError::new(Reason::MonthOpen, message));
+        }
+        let (books, ()) = self.fold_anew(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
+        blocking(move || Ok(meridian_invoice::replay(&books, &sealed))).await
+    }
+
+    pub(super) async fn list_line_frames(
+        &self,
+        request: v1::ListLineFramesRequest,
+    ) -> Result<v1::ListLineFramesResponse, ApiError> {
+        let begun = self.with_invoice(request.invoice.clone(), move |books, invoice| {
+            Ok((Explanation::new(books, &invoice, &request)?, invoice.cut.unwrap_or_default()))
+        });
+        let (explanation, cut) = begun.await?;
+        let (books, explanation) = self.fold_anew(cut, explanation, Explanation::note).await?;
+        blocking(move || Ok(explanation.finish(&books))).await
+    }
+}

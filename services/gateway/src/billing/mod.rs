@@ -1,0 +1,17 @@
+//! BillingService: what is agreed, as rows of the catalog, and what is used and owed, from the books.
+//!
+//! Flows in: callers' requests. Flows out: proposals for the catalog, and answers. Must never compute an amount itself, or show
+//! somebody what is another's.
+
+pub(crate) mod billing_service;
+mod budgets;
+mod cards;
+mod invoices;
+mod organisations;
+mod proposing;
+mod quotas;
+mod requests;
+mod sealing;
+mod sight;
+mod usage;
+mod watch;

@@ -1,0 +1,79 @@
+//! Changes of billing in the catalog. Whoever is answered finds the change at every node in reach.
+
+use std::time::Duration;
+
+use meridian_metadata::catalog::{BILLING, BillingChange, Change, Outcome};
+use meridian_wire::{ApiError, Reason};
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+
+/// How long a caller waits for nodes that do not say that they know of a change.
+const SPREAD_WITHIN: Duration = Duration::from_secs(3);
+/// For how long a change is tried again that others keep overtaking, and the longest pause between two tries, in milliseconds.
+const TRIED_FOR: Duration = Duration::from_secs(20);
+const PAUSE_MS: u64 = 100;
+
+/// What the catalog has done.
+#[derive(Clone, Copy)]
+pub(super) struct Done {
+    /// False: it was so.
+    pub changed: bool,
+    /// Of invoices or a credit note: the count in the number of the first.
+    pub first_number: u64,
+}
+
+impl Gateway {
+    pub(super) async fn change_billing(&self, change: BillingChange) -> Result<Done, ApiError> {
+        self.check_readable()?;
+        self.raise_feature_level(BILLING).await?;
+        let until = Instant::now() + SPREAD_WITHIN;
+        match self.propose_change(Change::Billing(change)).await? {
+            Outcome::BillingChanged { changed, revision, first_number } => {
+                self.spread(until, |state| state.revision() >= revision).await;
+                if self.catalog().state().revision() < revision {
+                    return Err(again("the change was made, and this node has not heard of it yet"));
+                }
+                Ok(Done { changed, first_number })
+            }
+            other => Err(ApiError::new(
+                Reason::Internal,
+                format!("the catalog answered something else: {other:?}"),
+            )),
+        }
+    }
+
+    /// Takes something away. False: it was not there, as nothing is below the feature level, which is not raised for that.
+    pub(super) async fn drop_billing(&self, change: BillingChange) -> Result<bool, ApiError> {
+        self.check_readable()?;
+        if self.catalog().state().feature_level() < BILLING {
+            return Ok(false);
+        }
+        Ok(self.change_billing(change).await?.changed)
+    }
+}
+
+/// Sending the same again is safe for every call of the service.
+pub(super) fn again(why: &str) -> ApiError {
+    ApiError::new(Reason::CatalogUnavailable, format!("{why}; send it again"))
+        .retry_after(Duration::from_secs(1))
+}
+
+/// Runs what reads the terms and proposes under their version, until no other change has come in between.
+pub(super) async fn until_not_overtaken<T, F>(attempt: impl Fn() -> F) -> Result<T, ApiError>
+where
+    F: Future<Output = Result<T, ApiError>>,
+{
+    let deadline = Instant::now() + TRIED_FOR;
+    loop {
+        match attempt().await {
+            Err(error) if error.reason == Reason::VersionConflict => {}
+            done => return done,
+        }
+        if Instant::now() >= deadline {
+            return Err(again("organisations, rate cards or invoices are being changed all the time"));
+        }
+        // Those that lost together are not to meet again.
+        tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS))).await;
+    }
+}

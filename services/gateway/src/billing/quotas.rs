@@ -1,0 +1,72 @@
+//! The calls about quotas. What keeps callers within them is `crate::quotas`.
+
+use meridian_access::PrincipalName;
+use meridian_metadata::catalog::{BillingChange, QuotaHolder};
+use meridian_wire::{ApiError, v1};
+
+use super::requests::{PAGE, given, page};
+use super::sight::Sight;
+use crate::gateway::Gateway;
+
+/// Where a quota stands in the list: tenants by name, then principals. No tenant's name has a colon, and every principal's has.
+fn place(name: &str) -> (bool, &str) {
+    (name.contains(':'), name)
+}
+
+fn holder(quota: &v1::Quota) -> &str {
+    if quota.tenant.is_empty() { &quota.principal } else { &quota.tenant }
+}
+
+/// The quotas that a caller sees, in the order of the list: all, or one holder's.
+fn seen<'a>(sight: &'a Sight, only: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
+    let (state, billing) = (&sight.state, sight.state.billing());
+    let of_tenant = |id| billing.tenant_quota(id).filter(|_| sight.views_or_owns(id));
+    let of_principal = |name: &PrincipalName| billing.principal_quota(name).filter(|_| sight.knows(name));
+    let quotas: Vec<_> = match only {
+        Some(QuotaHolder::Tenant(name)) => {
+            state.tenant_named(name).and_then(|row| of_tenant(row.id)).into_iter().collect()
+        }
+        Some(QuotaHolder::Principal(name)) => of_principal(name).into_iter().collect(),
+        None => {
+            let tenants = state.tenants_after(None).filter_map(|row| of_tenant(row.id));
+            tenants.chain(billing.principal_quotas().filter_map(|(name, _)| of_principal(name))).collect()
+        }
+    };
+    quotas.into_iter().map(AsRef::as_ref).collect()
+}
+
+impl Gateway {
+    pub(super) async fn put_quota(
+        &self,
+        request: v1::PutQuotaRequest,
+    ) -> Result<v1::PutQuotaResponse, ApiError> {
+        let change = BillingChange::PutQuota(Box::new(given(request.quota, "quota")?));
+        Ok(v1::PutQuotaResponse { changed: self.change_billing(change).await?.changed })
+    }
+
+    pub(super) async fn list_quotas(
+        &self,
+        request: v1::ListQuotasRequest,
+    ) -> Result<v1::ListQuotasResponse, ApiError> {
+        let v1::ListQuotasRequest { page_size, page_token, tenant, principal } = request;
+        let is_named = !tenant.is_empty() || !principal.is_empty();
+        let only = is_named.then(|| QuotaHolder::named(&tenant, &principal)).transpose()?;
+        let sight = self.sight()?;
+        let rows = seen(&sight, only.as_ref()).into_iter();
+        let rows = rows.skip_while(|quota| place(holder(quota)) < place(&page_token));
+        let token = |row: &v1::QuotaStanding| row.quota.as_ref().map_or("", holder).to_owned();
+        let (quotas, next_page_token) =
+            page(rows.map(|quota| self.quota_standing(quota)), (page_size, PAGE), token);
+        Ok(v1::ListQuotasResponse { quotas, next_page_token, region: self.me().region.to_string() })
+    }
+
+    pub(super) async fn delete_quota(
+        &self,
+        request: v1::DeleteQuotaRequest,
+    ) -> Result<v1::DeleteQuotaResponse, ApiError> {
+        let v1::DeleteQuotaRequest { tenant, principal } = request;
+        QuotaHolder::named(&tenant, &principal)?;
+        let deleted = self.drop_billing(BillingChange::DeleteQuota { tenant, principal }).await?;
+        Ok(v1::DeleteQuotaResponse { deleted })
+    }
+}

@@ -1,0 +1,91 @@
+//! What the calls have alike: months, pages, and how a bad request is told.
+
+use meridian_metadata::catalog::Catalog;
+use meridian_rating::Month;
+use meridian_types::Timestamp;
+use meridian_wire::{ApiError, Message, Reason};
+
+use crate::gateway::Gateway;
+use crate::streams::pages::PageRoom;
+use crate::usage::writing::not_metered;
+
+/// The most rows of a page, unless a call says otherwise.
+pub(super) const PAGE: u32 = 1000;
+
+pub(super) fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(Reason::InvalidArgument, message)
+}
+
+pub(super) fn bad_token() -> ApiError {
+    invalid("page_token is not one that this list gave")
+}
+
+/// What a request cannot do without.
+pub(super) fn given<T>(field: Option<T>, what: &str) -> Result<T, ApiError> {
+    field.ok_or_else(|| invalid(format!("the request has no {what}")))
+}
+
+pub(super) fn read_month(text: &str) -> Result<Month, ApiError> {
+    text.parse::<Month>().map_err(|error| invalid(error.to_string()))
+}
+
+/// The first rows, as many as are asked for and fit an answer, and the token of the next one if there is any.
+pub(super) fn page<T: Message>(
+    rows: impl Iterator<Item = T>,
+    (asked, most): (u32, u32),
+    token: impl Fn(&T) -> String,
+) -> (Vec<T>, String) {
+    let mut room = PageRoom::of(if asked == 0 { most } else { asked.min(most) } as usize);
+    let mut page = Vec::new();
+    for row in rows {
+        if !room.takes(&row) {
+            return (page, token(&row));
+        }
+        page.push(row);
+    }
+    (page, String::new())
+}
+
+impl Gateway {
+    pub(super) fn present_month(&self) -> Month {
+        Month::of(self.clock().now())
+    }
+
+    /// The month that a request names, or else the present one.
+    ///
+    /// # Errors
+    /// NOT_METERED. INVALID_ARGUMENT: it is none, or one that can have no usage.
+    pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
+        let since = state.billing().metering().ok_or_else(not_metered)?.since_ms;
+        let first = Month::of(Timestamp(since));
+        // The node that began it may have had a clock ahead of this one's.
+        let present = self.present_month().max(first);
+        let month = if text.is_empty() { present } else { read_month(text)? };
+        if month > present {
+            return Err(invalid(format!("{month} has not begun: by this node's clock it is {present}")));
+        }
+        if month < first {
+            return Err(invalid(format!("usage was not metered in {month}: it has been since {first}")));
+        }
+        Ok(month)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::streams::pages::PAGE_BYTES;
+
+    #[test]
+    fn a_page_ends_at_its_size_or_its_bytes_and_names_the_next_row() {
+        let of = |rows: usize, bytes: usize, asked: u32| {
+            let rows = (0..rows).map(|number| format!("{number}{}", " ".repeat(bytes)));
+            let (page, next) = page(rows, (asked, 5), |row| row.trim().to_owned());
+            (page.len(), next)
+        };
+        assert_eq!(of(2, 0, 2), (2, String::new()));
+        assert_eq!(of(3, 0, 2), (2, "2".to_owned()));
+        assert_eq!((of(9, 0, 0), of(9, 0, 8)), ((5, "5".to_owned()), (5, "5".to_owned())));
+        assert_eq!(of(2, PAGE_BYTES, 0), (1, "1".to_owned()));
+    }
+}

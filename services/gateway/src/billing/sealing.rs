@@ -1,0 +1,208 @@
+//! The calls that make invoices and credit notes: computed from the books here, and numbered by the catalog.
+//!
+//! The version of the terms is read before the books, which then have all facts up to it. If the catalog still has that version, nothing
+//! that the computation depends on has changed since.
+
+use std::sync::Arc;
+
+use meridian_ledger::Books;
+use meridian_metadata::catalog::{
+    BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number,
+};
+use meridian_rating::{Day, Month};
+use meridian_types::Timestamp;
+use meridian_wire::{ApiError, Message as _, Reason, v1};
+
+use super::proposing::until_not_overtaken;
+use super::requests::invalid;
+use super::usage::metered_regions;
+use crate::gateway::Gateway;
+
+/// Invoices are put into one command until they have so many bytes: the catalog's other changes wait behind it.
+const COMMAND_BYTES: usize = 512 * 1024;
+/// What is left for the last one, if the command is to be taken.
+const INVOICE_BYTES: usize = BILLING_COMMAND_BYTES - COMMAND_BYTES - 64 * 1024;
+/// So many organisations are billed at one look into the books: nothing is added to those meanwhile.
+const AT_ONCE: usize = 500;
+
+/// What one call is to seal.
+struct Wanted {
+    month: Month,
+    /// Empty: all that have a rate card.
+    organisation: String,
+    early: bool,
+}
+
+/// What one command seals.
+#[derive(Default)]
+struct Round {
+    invoices: Vec<v1::Invoice>,
+    sealed_before: Vec<String>,
+    left_out: Vec<String>,
+    /// The organisation that the next round begins with; none: there is no more.
+    next: Option<String>,
+}
+
+/// Refuses a month that only this node's clock has reached: months are sealed in order, and for ever.
+fn check_begun(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiError> {
+    let since = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
+    let mut reached = state.regions().map(|region| books.watermark(region.id)).chain(since);
+    if reached.any(|time| time >= month.start()) {
+        return Ok(());
+    }
+    let message = format!(
+        "no region has sealed its usage up to {month} yet; wait some minutes if that has just begun, or else set this node's clock right"
+    );
+    Err(ApiError::new(Reason::MonthOpen, message))
+}
+
+/// Refuses a month of which some region may still book usage.
+fn check_over(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiError> {
+    let Some(region) = metered_regions(state).find(|region| books.watermark(region.id) < month.end()) else {
+        return Ok(());
+    };
+    let has = match books.watermark(region.id) {
+        Timestamp(0) => "has sealed no window of usage yet".to_owned(),
+        through => format!("has sealed its usage into {} only", Day::of(through)),
+    };
+    let message = format!(
+        "{month} is not over in all regions: {} {has}, as far as is known here. Wait until `meridian billing status` shows it in the next \
+         month, or seal early: the rest is then billed on the next invoice",
+        region.name
+    );
+    Err(ApiError::new(Reason::MonthOpen, message).with("region", &region.name))
+}
+
+fn check_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
+    match invoice.encoded_len() {
+        ..=INVOICE_BYTES => Ok(invoice),
+        bytes => Err(invalid(format!(
+            "the invoice has {bytes} bytes, and at most {INVOICE_BYTES} are sealed; take labels away, or give the card fewer prices by region"
+        ))),
+    }
+}
+
+impl Wanted {
+    /// Of the organisations from a name on.
+    fn round(&self, state: &Catalog, books: &Books, from: &str, at: Timestamp) -> Result<Round, ApiError> {
+        check_begun(state, books, self.month)?;
+        let over = check_over(state, books, self.month);
+        let mut round = Round::default();
+        if !self.organisation.is_empty() {
+            round.add(books, state.billing().known_organisation(&self.organisation)?, self, &over, at)?;
+            return Ok(round);
+        }
+        if !self.early {
+            over.clone()?;
+        }
+        let mut bytes = 0;
+        for (count, row) in state.billing().organisations_from(from).enumerate() {
+            let name = &row.organisation.name;
+            if count >= AT_ONCE || bytes >= COMMAND_BYTES {
+                round.next = Some(name.clone());
+                break;
+            }
+            match round.add(books, row, self, &over, at) {
+                Ok(more) => bytes += more,
+                // It may have had one in that month, so it was tried.
+                Err(error)
+                    if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
+                Err(error) => round.left_out.push(format!("{name}: {}", error.message)),
+            }
+        }
+        Ok(round)
+    }
+}
+
+impl Round {
+    /// Adds an organisation's invoice, and tells how many bytes that is.
+    fn add(
+        &mut self,
+        books: &Books,
+        row: &OrganisationRow,
+        wanted: &Wanted,
+        over: &Result<(), ApiError>,
+        at: Timestamp,
+    ) -> Result<usize, ApiError> {
+        let id = row.organisation.id;
+        let (month, mut own) = (wanted.month.to_string(), books.facts().invoices_of(id).iter());
+        if let Some(sealed) = own.find(|one| one.kind() == v1::invoice::Kind::Invoice && one.month == month) {
+            self.sealed_before.push(sealed.number.clone());
+            return Ok(0);
+        }
+        if !wanted.early {
+            over.clone()?;
+        }
+        meridian_invoice::is_due(books, id, wanted.month)?;
+        let draft = meridian_invoice::draft(books, id, wanted.month)?;
+        let invoice = check_size(meridian_invoice::seal(draft, at, over.is_err()))?;
+        let bytes = invoice.encoded_len();
+        self.invoices.push(invoice);
+        Ok(bytes)
+    }
+}
+
+impl Gateway {
+    pub(super) async fn seal_invoices(
+        &self,
+        request: v1::SealInvoicesRequest,
+    ) -> Result<v1::SealInvoicesResponse, ApiError> {
+        let v1::SealInvoicesRequest { month, organisation, early } = request;
+        self.check_readable()?;
+        if month.is_empty() {
+            return Err(invalid("name the month that is to be sealed, as 2026-03: a seal cannot be undone"));
+        }
+        let month = self.metered_month(&self.catalog().state(), &month)?;
+        let wanted = Arc::new(Wanted { month, organisation, early });
+        let (mut answer, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));
+        while let Some(from) = next {
+            let round = until_not_overtaken(|| self.seal_round(wanted.clone(), from.clone())).await?;
+            answer.sealed.extend(round.invoices);
+            answer.sealed_before.extend(round.sealed_before);
+            answer.left_out.extend(round.left_out);
+            next = round.next;
+        }
+        Ok(answer)
+    }
+
+    /// Its invoices come back as the answer has them.
+    async fn seal_round(&self, wanted: Arc<Wanted>, from: String) -> Result<Round, ApiError> {
+        let (state, at) = (self.catalog().state(), self.clock().now());
+        let under = state.billing().terms_version();
+        let mut round = self.with_books(move |books| wanted.round(&state, books, &from, at)).await??;
+        // They are of one look into the books, so they have one cut.
+        let Some(first) = round.invoices.first() else { return Ok(round) };
+        self.until_cut_is_safe(first.cut.as_ref()).await?;
+        let told = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
+        let told = round.invoices.iter().map(told).collect();
+        let invoices = std::mem::replace(&mut round.invoices, told);
+        let done = self.change_billing(BillingChange::Seal { invoices, under }).await?;
+        for (count, invoice) in (done.first_number..).zip(&mut round.invoices) {
+            invoice.number = invoice_number(invoice.kind(), count);
+        }
+        Ok(round)
+    }
+
+    pub(super) async fn create_credit_note(
+        &self,
+        request: v1::CreateCreditNoteRequest,
+    ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
+        until_not_overtaken(|| self.try_credit_note(request.clone())).await
+    }
+
+    async fn try_credit_note(
+        &self,
+        request: v1::CreateCreditNoteRequest,
+    ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
+        let (under, at) = (self.catalog().state().billing().terms_version(), self.clock().now());
+        let mut note =
+            self.with_books(move |books| meridian_invoice::credit_note(books, &request, at)).await??;
+        let created = note.number.is_empty();
+        if created {
+            self.until_cut_is_safe(note.cut.as_ref()).await?;
+            let change = BillingChange::Credit { note: Box::new(note.clone()), under };
+            note.number = invoice_number(note.kind(), self.change_billing(change).await?.first_number);
+        }
+        Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created })
+    }
+}

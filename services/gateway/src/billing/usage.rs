@@ -1,0 +1,97 @@
+//! The calls about metering, what was used, what it costs, and whether all counts agree.
+
+use std::sync::Arc;
+
+use meridian_ledger::Books;
+use meridian_metadata::catalog::{BillingChange, Catalog, HOUR_MS, RegionRow};
+use meridian_rating::Month;
+use meridian_wire::{ApiError, v1};
+
+use crate::gateway::Gateway;
+
+/// The regions that seal windows: one without nodes has nobody to do that, and no usage.
+pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
+    state.regions().filter(|region| state.nodes().any(|node| node.region == region.id))
+}
+
+fn watermarks(state: &Catalog, books: &Books) -> Vec<v1::RegionWatermark> {
+    let of = |region: &Arc<RegionRow>| v1::RegionWatermark {
+        region: region.name.to_string(),
+        through_ms: books.watermark(region.id).0,
+    };
+    metered_regions(state).map(of).collect()
+}
+
+/// All checks of a month.
+fn reconciliation(books: &Books, month: Month) -> v1::GetReconciliationResponse {
+    let mut found = books.reconciliation(month);
+    meridian_invoice::reconcile(books, month, &mut found);
+    found
+}
+
+impl Gateway {
+    pub(super) async fn start_metering(
+        &self,
+        request: v1::StartMeteringRequest,
+    ) -> Result<v1::StartMeteringResponse, ApiError> {
+        let window_ms = if request.window_ms == 0 { HOUR_MS } else { request.window_ms };
+        let started = self.change_billing(BillingChange::StartMetering { window_ms }).await?.changed;
+        Ok(v1::StartMeteringResponse {
+            metering: self.catalog().state().billing().metering().copied(),
+            started,
+        })
+    }
+
+    pub(super) async fn get_metering(
+        &self,
+        _: v1::GetMeteringRequest,
+    ) -> Result<v1::GetMeteringResponse, ApiError> {
+        self.check_readable()?;
+        let state = self.catalog().state();
+        let metering = state.billing().metering().copied();
+        let regions = match metering {
+            Some(_) => self.with_books(move |books| watermarks(&state, books)).await?,
+            None => Vec::new(),
+        };
+        Ok(v1::GetMeteringResponse { metering, regions })
+    }
+
+    pub(super) async fn get_usage(
+        &self,
+        request: v1::GetUsageRequest,
+    ) -> Result<v1::GetUsageResponse, ApiError> {
+        let sight = self.sight()?;
+        let month = self.metered_month(&sight.state, &request.month)?;
+        let usage = move |books: &Books| {
+            let owns = |tenant, day| books.facts().owner(tenant, day).is_some_and(|id| sight.owns(id));
+            let usage =
+                books.usage(&request, month, &|tenant, day| sight.views(tenant) || owns(tenant, day))?;
+            // The books would wait for a region that has no nodes any more.
+            let sealed = metered_regions(&sight.state).map(|region| books.watermark(region.id).0);
+            Ok(v1::GetUsageResponse { sealed_through_ms: sealed.min().unwrap_or_default(), ..usage })
+        };
+        self.with_books(usage).await?
+    }
+
+    pub(super) async fn get_cost(
+        &self,
+        request: v1::GetCostRequest,
+    ) -> Result<v1::GetCostResponse, ApiError> {
+        let sight = self.sight()?;
+        if !request.organisation.is_empty() {
+            self.may_as_owner(&sight.state, &request.organisation)?;
+        }
+        let month = self.metered_month(&sight.state, &request.month)?;
+        self.with_books(move |books| meridian_invoice::cost(books, &request, month, &|id| sight.owns(id)))
+            .await?
+    }
+
+    pub(super) async fn get_reconciliation(
+        &self,
+        request: v1::GetReconciliationRequest,
+    ) -> Result<v1::GetReconciliationResponse, ApiError> {
+        self.check_readable()?;
+        let month = self.metered_month(&self.catalog().state(), &request.month)?;
+        self.with_books(move |books| reconciliation(books, month)).await
+    }
+}

@@ -1,0 +1,38 @@
+//! Events that a node publishes itself, to its region's lane of a stream of the tenant `system`.
+
+use std::time::Duration;
+
+use meridian_batch::{BatchBuilder, Codec, Event};
+use meridian_metadata::catalog::StreamRow;
+use meridian_types::Partition;
+use meridian_wire::ApiError;
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+use crate::publish::batch::{Awaited, Sender, batch_error, publish_error};
+use crate::publish::durability::FramePlace;
+
+impl Gateway {
+    /// Publishes events as one batch, and says where it lies.
+    ///
+    /// # Errors
+    /// The region does not take it in time. It may be stored all the same.
+    pub(crate) async fn publish_own(
+        &self,
+        stream: &StreamRow,
+        events: Vec<Event>,
+        within: Duration,
+    ) -> Result<FramePlace, ApiError> {
+        let mut batch =
+            BatchBuilder::new(Codec::None).with_limits(self.limits_of(stream, Sender::Client(None)));
+        for event in events {
+            batch.push(&event).map_err(batch_error)?;
+        }
+        let batch = batch.build().map_err(batch_error)?;
+        let awaited = Awaited { regions: 1, deadline: Instant::now() + within };
+        let mut queued = self.queue_in_time(self.check_batch(stream, Partition(0), batch, awaited)?).await?;
+        let ack = self.outcome(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
+        self.finish_acknowledged(&queued, Ok(ack)).await?;
+        Ok(self.frame_of(&ack))
+    }
+}

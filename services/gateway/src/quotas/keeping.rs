@@ -1,0 +1,208 @@
+//! The task beside the hot path: it follows the catalog's quotas, shares them with the region's other nodes, and asks the books.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_metadata::catalog::Catalog;
+use meridian_quota::TELL_EVERY;
+use meridian_rating::Month;
+use meridian_types::{NodeId, TenantId};
+use meridian_wire::v1;
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use crate::gateway::Gateway;
+use crate::gateway::quota_table::Accounts;
+use crate::gateway::quota_table::account::Account;
+use crate::gateway::quota_table::allowance::{Allowance, Around};
+use crate::gateway::quota_table::limit::Limit;
+use crate::metrics::QuotaLabel;
+
+/// How often the books are asked, and the gauges set.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// So many limits have a gauge.
+const SHOWN: usize = 100;
+/// So many demands fit a message between nodes, whatever their subjects are called.
+const TOLD_AT_MOST: usize = 20_000;
+
+fn label(allowance: &Allowance) -> QuotaLabel {
+    QuotaLabel { subject: allowance.subject.clone(), quota: allowance.which.name() }
+}
+
+/// What is remembered from one look to the next.
+#[derive(Default)]
+struct Sharing {
+    looked_at: Duration,
+    /// The last word named something, so that one more must say that this is over.
+    has_told: bool,
+    /// No more than one word is under way to a node: one that does not answer holds up nothing.
+    telling: BTreeMap<NodeId, JoinHandle<()>>,
+}
+
+impl Gateway {
+    /// Has quotas hold at this node, for ever.
+    pub async fn keep_quotas(self) {
+        tokio::join!(Box::pin(self.keep_sharing()), Box::pin(self.keep_asking_books()));
+    }
+
+    async fn keep_sharing(&self) {
+        let (mut changed, mut version, mut sharing) = (self.catalog().changed(), None, Sharing::default());
+        let mut looks = interval(TELL_EVERY);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let state = self.catalog().state();
+            let present = Some(state.billing().quota_version());
+            if std::mem::replace(&mut version, present) != present {
+                self.follow_quotas(&state);
+                self.share_quotas(&mut sharing);
+            }
+            drop(state);
+            tokio::select! {
+                Ok(()) = changed.changed() => {}
+                _ = looks.tick(), if !self.quota_table().is_empty() => self.share_quotas(&mut sharing),
+                else => return,
+            }
+        }
+    }
+
+    /// Puts the catalog's quotas in the place of those that held.
+    fn follow_quotas(&self, state: &Catalog) {
+        let (table, metrics) = (self.quota_table(), self.metrics());
+        let (before, now) = (table.accounts(), table.now());
+        let account = |subject: &str, quota: &v1::Quota, before: Option<&Arc<Account>>| {
+            Arc::new(Account::new(subject, quota, before.map(Arc::as_ref), self.budgets(), now))
+        };
+        let tenants = state.billing().tenant_quotas().map(|(id, quota)| {
+            (id, account(&format!("tenant:{}", quota.tenant), quota, before.tenants.get(&id)))
+        });
+        let principals = state.billing().principal_quotas();
+        let principals = principals
+            .map(|(name, quota)| (name.clone(), account(name.as_str(), quota, before.principals.get(name))));
+        let accounts = Arc::new(Accounts { tenants: tenants.collect(), principals: principals.collect() });
+        table.replace(accounts.clone());
+        let kept: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
+        let named: HashSet<_> = accounts.allowances().map(|it| (&it.subject, it.which.name())).collect();
+        for gone in before.allowances().filter(|it| !kept.contains(&Arc::as_ptr(it))) {
+            gone.retire();
+            if !named.contains(&(&gone.subject, gone.which.name())) {
+                metrics.quota_limited.remove(&label(gone));
+                metrics.quota_waited_seconds.remove(&label(gone));
+            }
+        }
+        // The catalog decides on these two, and who proposes to it counts its refusals.
+        for (id, account) in &before.tenants {
+            let now = state.billing().tenant_quota(*id).map(|quota| (quota.streams, quota.partitions));
+            let (streams, partitions) = now.unwrap_or_default();
+            for (quota, limit) in [("streams", streams), ("partitions", partitions)] {
+                if limit.is_none() {
+                    metrics.quota_limited.remove(&QuotaLabel { subject: account.subject.clone(), quota });
+                }
+            }
+        }
+        self.show_used(&accounts);
+    }
+
+    /// Computes this node's shares, and tells the others what it uses.
+    fn share_quotas(&self, sharing: &mut Sharing) {
+        let (table, me, home) = (self.quota_table(), self.me().node, self.host().home().region);
+        let (accounts, heard, now) = (table.accounts(), table.heard(), table.now());
+        let passed = now.saturating_sub(std::mem::replace(&mut sharing.looked_at, now));
+        let state = self.catalog().state();
+        let neighbours = state.nodes().filter(|node| node.region == home).map(|node| node.id);
+        let neighbours: Vec<NodeId> =
+            neighbours.filter(|id| *id != me && self.region().is_live(*id)).collect();
+        let mut demands = Vec::new();
+        for allowance in accounts.allowances() {
+            let (mut others, mut before) = (Vec::new(), 0);
+            for (node, told) in &heard {
+                let mut told = told.get(&allowance.subject).into_iter().flatten();
+                if let Some(demand) = told.find(|demand| demand.limit == allowance.which as u32) {
+                    others.push(demand);
+                    before += usize::from(*node < me);
+                }
+            }
+            let around = Around { others: &others, before, nodes: neighbours.len() + 1 };
+            let looked = allowance.look(&around, now, passed);
+            demands.extend(looked.demand);
+            if looked.limited > 0 || !looked.waited.is_zero() {
+                let (metrics, label) = (self.metrics(), label(allowance));
+                metrics.quota_limited.get_or_create(&label).inc_by(looked.limited);
+                metrics.quota_waited_seconds.get_or_create(&label).inc_by(looked.waited.as_secs_f64());
+            }
+        }
+        if std::mem::replace(&mut sharing.has_told, !demands.is_empty()) || sharing.has_told {
+            self.tell_neighbours(&neighbours, demands, sharing);
+        }
+    }
+
+    fn tell_neighbours(
+        &self,
+        neighbours: &[NodeId],
+        mut demands: Vec<v1::QuotaDemand>,
+        sharing: &mut Sharing,
+    ) {
+        if demands.len() > TOLD_AT_MOST {
+            demands.sort_by_key(|demand| !demand.reached);
+            demands.truncate(TOLD_AT_MOST);
+        }
+        sharing.telling.retain(|_, telling| !telling.is_finished());
+        for &node in neighbours {
+            sharing.telling.entry(node).or_insert_with(|| {
+                let (gateway, demands) = (self.clone(), demands.clone());
+                tokio::spawn(async move {
+                    if let Err(error) = gateway.peers().tell_demand(node, demands).await {
+                        tracing::debug!(%node, ?error, "a node is not told what is used of quotas");
+                    }
+                })
+            });
+        }
+    }
+
+    async fn keep_asking_books(&self) {
+        loop {
+            sleep(ASK_EVERY).await;
+            let accounts = self.quota_table().accounts();
+            if !accounts.is_empty() {
+                // What they said last holds until they answer again.
+                let _ = self.ask_books(&accounts).await.inspect_err(|error| {
+                    tracing::debug!(%error, "it is not known what tenants store and mirror");
+                });
+                self.show_used(&self.quota_table().accounts());
+            }
+        }
+    }
+
+    async fn ask_books(&self, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
+        let mut booked: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
+        for (tenant, account) in &accounts.tenants {
+            let limits = [Limit::Stored, Limit::Mirrored].into_iter().filter_map(|it| account.allowance(it));
+            booked.extend(limits.map(|allowance| (*tenant, allowance.clone())));
+        }
+        if booked.is_empty() {
+            return Ok(());
+        }
+        let (region, month) = (self.host().home().region, Month::of(self.clock().now()));
+        self.with_books(move |books| {
+            for (tenant, allowance) in booked {
+                allowance.book(match allowance.which {
+                    Limit::Stored => books.stored_bytes(tenant, region),
+                    _ => u64::try_from(books.transferred(tenant, month)).unwrap_or(u64::MAX),
+                });
+            }
+        })
+        .await
+    }
+
+    /// Sets the gauges of the limits that are used most.
+    fn show_used(&self, accounts: &Accounts) {
+        let ratio = |allowance: &Allowance| match (allowance.standing().used?, allowance.limit) {
+            (_, 0) => Some(1.0),
+            (used, limit) => Some(used as f64 / limit as f64),
+        };
+        let mut all: Vec<_> = accounts.allowances().filter_map(|it| Some((it, ratio(it)?))).collect();
+        all.sort_by(|one, other| other.1.total_cmp(&one.1));
+        let shown = all.into_iter().take(SHOWN).map(|(allowance, ratio)| (label(allowance), ratio));
+        self.metrics().quota_used_ratio.set(shown.collect());
+    }
+}

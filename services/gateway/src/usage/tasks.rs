@@ -1,0 +1,47 @@
+//! What a node does for as long as usage is metered, and at its end.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use crate::gateway::Gateway;
+use crate::usage::writing::Metered;
+
+/// How long a node that stops waits until its last report is written or saved.
+const FINISHED_WITHIN: Duration = Duration::from_secs(4);
+
+impl Gateway {
+    /// Meters from when the catalog says so, for as long as the node runs.
+    pub async fn keep_metering(self) {
+        let mut changed = self.catalog().changed();
+        let metered = loop {
+            changed.mark_unchanged();
+            if let Some(metered) = Metered::of(&self.catalog().state()) {
+                break metered;
+            }
+            if changed.changed().await.is_err() {
+                return;
+            }
+        };
+        let (saved_are_sent, (hand_over, last_readings)) = (CancellationToken::new(), oneshot::channel());
+        // Boxed: a node that meters nothing has no room for them.
+        tokio::join!(
+            Box::pin(self.keep_counts(&metered, &saved_are_sent, last_readings)),
+            Box::pin(async { _ = hand_over.send(self.keep_readings(&metered, &saved_are_sent).await) }),
+            Box::pin(self.keep_books(&metered)),
+            Box::pin(self.keep_clerking(&metered)),
+        );
+    }
+
+    /// Reports what is still counted, and reads the shards a last time: to be called when nobody is served any more.
+    pub async fn finish_metering(&self) {
+        if self.catalog().state().billing().metering().is_none() {
+            return;
+        }
+        self.bookkeeping().last_is_due.cancel();
+        if tokio::time::timeout(FINISHED_WITHIN, self.bookkeeping().last_is_told.cancelled()).await.is_err() {
+            tracing::warn!("the last report of usage is neither written nor saved in time");
+        }
+    }
+}

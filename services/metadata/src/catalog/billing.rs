@@ -1,0 +1,195 @@
+//! What is agreed with those who use the cluster, as the catalog has it: metering, organisations, quotas, budgets, rate cards.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use meridian_access::PrincipalName;
+use meridian_types::{Incarnation, Origin, RegionId, StreamId, TenantId, Timestamp};
+use meridian_wire::v1;
+use meridian_wire::v1::billing_fact::Fact;
+use rpds::RedBlackTreeMapSync;
+
+use super::outbox::Outbox;
+
+/// See the module. Cheap to clone, however much: versions share what did not change.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Billing {
+    pub(super) started: Option<Arc<Started>>,
+    pub(super) outbox: Outbox,
+    pub(super) organisations: RedBlackTreeMapSync<String, OrganisationRow>,
+    /// The name of each tenant's organisation.
+    pub(super) members: RedBlackTreeMapSync<TenantId, String>,
+    pub(super) cards: RedBlackTreeMapSync<String, CardRow>,
+    /// The last version of each card that was deleted. Invoices name a card and its version, so another of its name goes on from there.
+    pub(super) deleted_cards: RedBlackTreeMapSync<String, u64>,
+    pub(super) tenant_quotas: RedBlackTreeMapSync<TenantId, Arc<v1::Quota>>,
+    pub(super) principal_quotas: RedBlackTreeMapSync<PrincipalName, Arc<v1::Quota>>,
+    pub(super) quota_version: u64,
+    pub(super) terms_version: u64,
+    /// How many of each there have been.
+    pub(super) organisations_made: u64,
+    pub(super) invoices: u64,
+    pub(super) credit_notes: u64,
+}
+
+/// The messages have no floating numbers.
+impl Eq for Billing {}
+
+/// That metering has begun, and what there was by then.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Started {
+    pub metering: v1::Metering,
+    /// The first number that no stream had had.
+    pub next_stream: StreamId,
+    pub incarnations: BTreeMap<RegionId, Incarnation>,
+}
+
+/// An organisation, and what goes with it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct OrganisationRow {
+    /// As it was agreed.
+    pub organisation: Arc<v1::Organisation>,
+    /// The last month that it has an invoice for, as YYYY-MM. Empty: none.
+    pub sealed_through: String,
+    /// That of its invoices. Empty: it has none.
+    pub currency: String,
+    pub(super) budgets: RedBlackTreeMapSync<String, Arc<v1::Budget>>,
+}
+
+impl OrganisationRow {
+    /// Whether a principal is among its owners.
+    pub fn is_owned_by(&self, principal: &PrincipalName) -> bool {
+        self.organisation.owners.iter().any(|owner| owner == principal.as_str())
+    }
+
+    /// Its budgets by name.
+    pub fn budgets(&self) -> impl Iterator<Item = &Arc<v1::Budget>> {
+        self.budgets.values()
+    }
+}
+
+/// A rate card in its present version.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CardRow {
+    /// As it was given.
+    pub card: Arc<v1::RateCard>,
+    /// The last month that was billed by it, as YYYY-MM. Empty: none was.
+    pub sealed_through: String,
+}
+
+/// The rows from a name on.
+fn from<'a, T>(
+    rows: &'a RedBlackTreeMapSync<String, T>,
+    name: &str,
+) -> impl Iterator<Item = &'a T> + use<'a, T> {
+    rows.range::<String, _>((Bound::Included(name.to_owned()), Bound::Unbounded)).map(|(_, row)| row)
+}
+
+impl Billing {
+    /// Since when usage is metered, and in which windows; none: it is not.
+    pub fn metering(&self) -> Option<&v1::Metering> {
+        self.started.as_ref().map(|started| &started.metering)
+    }
+
+    /// Whether a stream and a writer were both there before metering began.
+    pub fn predates(&self, stream: StreamId, origin: Origin) -> bool {
+        self.started.as_ref().is_some_and(|started| {
+            let then = started.incarnations.get(&origin.region);
+            stream < started.next_stream && then.is_some_and(|then| origin.incarnation <= *then)
+        })
+    }
+
+    /// The number of the newest fact; 0: there was none.
+    pub fn last_fact(&self) -> u64 {
+        self.outbox.last()
+    }
+
+    /// The facts that are not known to be safe in the stream of usage, the oldest first.
+    pub fn waiting(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
+        self.outbox.waiting()
+    }
+
+    /// Rises with each change of an organisation or a card, and with each invoice and credit note. What was checked against those is
+    /// proposed under it.
+    pub fn terms_version(&self) -> u64 {
+        self.terms_version
+    }
+
+    /// An organisation by its name.
+    pub fn organisation(&self, name: &str) -> Option<&OrganisationRow> {
+        self.organisations.get(name)
+    }
+
+    /// The one that a tenant is in.
+    pub fn organisation_of(&self, tenant: TenantId) -> Option<&OrganisationRow> {
+        self.organisation(self.members.get(&tenant)?)
+    }
+
+    /// The organisations by name.
+    pub fn organisations(&self) -> impl Iterator<Item = &OrganisationRow> {
+        self.organisations.values()
+    }
+
+    /// Those from a name on.
+    pub fn organisations_from<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl Iterator<Item = &'a OrganisationRow> + use<'a> {
+        from(&self.organisations, name)
+    }
+
+    /// A rate card by its name.
+    pub fn card(&self, name: &str) -> Option<&CardRow> {
+        self.cards.get(name)
+    }
+
+    /// The rate cards from a name on.
+    pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a CardRow> + use<'a> {
+        from(&self.cards, name)
+    }
+
+    /// The version that the next text under a name gets.
+    pub fn next_card_version(&self, name: &str) -> u64 {
+        let last = self.card(name).map(|row| row.card.version);
+        last.or_else(|| self.deleted_cards.get(name).copied()).unwrap_or(0) + 1
+    }
+
+    /// A tenant's quota.
+    pub fn tenant_quota(&self, tenant: TenantId) -> Option<&Arc<v1::Quota>> {
+        self.tenant_quotas.get(&tenant)
+    }
+
+    /// A principal's.
+    pub fn principal_quota(&self, principal: &PrincipalName) -> Option<&Arc<v1::Quota>> {
+        self.principal_quotas.get(principal)
+    }
+
+    /// The quotas of tenants, by their numbers.
+    pub fn tenant_quotas(&self) -> impl Iterator<Item = (TenantId, &Arc<v1::Quota>)> {
+        self.tenant_quotas.iter().map(|(tenant, quota)| (*tenant, quota))
+    }
+
+    /// Those of principals, by their names.
+    pub fn principal_quotas(&self) -> impl Iterator<Item = (&PrincipalName, &Arc<v1::Quota>)> {
+        self.principal_quotas.iter()
+    }
+
+    /// Rises with each change of a quota; 0: there never was one.
+    pub fn quota_version(&self) -> u64 {
+        self.quota_version
+    }
+
+    /// Has a fact published, if usage is metered.
+    pub(super) fn note(&mut self, fact: Fact, at: Timestamp) {
+        if self.started.is_some() {
+            self.outbox.put(fact, at);
+        }
+    }
+
+    /// The same for one that an invoice depends on.
+    pub(super) fn note_terms(&mut self, fact: Fact, at: Timestamp) {
+        self.terms_version += 1;
+        self.note(fact, at);
+    }
+}

@@ -1,0 +1,181 @@
+//! Changes of what is agreed, and of what is billed: rate cards, invoices and credit notes.
+//!
+//! The catalog reads no card and computes no invoice. Whoever proposes has done that, and says under which version of the terms: so
+//! nothing is sealed by prices that have changed meanwhile, and no price changes of a month that was sealed meanwhile.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use meridian_types::Timestamp;
+use meridian_wire::v1;
+use meridian_wire::v1::billing_fact::Fact;
+
+use super::billing::{Billing, CardRow};
+use super::command::BillingChange;
+use super::fields::check_name;
+use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::reply::{Outcome, Reply};
+use super::state::Catalog;
+
+/// The longest text of a rate card, in bytes.
+pub const CARD_BYTES: usize = 64 * 1024;
+/// The most rate cards: they are in memory on every node.
+const CARDS: usize = 1000;
+
+/// What the invoice or credit note is called that is the `count`th of its kind.
+pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
+    let prefix = if kind == v1::invoice::Kind::CreditNote { "CN" } else { "INV" };
+    format!("{prefix}-{count:06}")
+}
+
+impl Catalog {
+    pub(super) fn change_billing(&mut self, change: BillingChange, at: Timestamp) -> Reply {
+        let mut first_number = 0;
+        let changed = match change {
+            BillingChange::StartMetering { window_ms } => self.start_metering(window_ms, at)?,
+            BillingChange::PutOrganisation { organisation, expected_version } => {
+                self.put_organisation(*organisation, expected_version, at)?
+            }
+            BillingChange::DeleteOrganisation(name) => self.billing.delete_organisation(&name, at),
+            BillingChange::PutQuota(quota) => self.put_quota(*quota, at)?,
+            BillingChange::DeleteQuota { tenant, principal } => self.delete_quota(&tenant, &principal)?,
+            BillingChange::PutBudget(budget) => self.billing.put_budget(budget)?,
+            BillingChange::DeleteBudget { organisation, name } => {
+                self.billing.delete_budget(&organisation, &name)
+            }
+            BillingChange::PutCard { card, under } => self.billing.put_card(card, under, at)?,
+            BillingChange::DeleteCard(name) => self.billing.delete_card(&name)?,
+            BillingChange::Seal { invoices, under } => {
+                first_number = self.billing.invoices + 1;
+                self.billing.seal(invoices, under, at)?
+            }
+            BillingChange::Credit { note, under } => {
+                first_number = self.billing.credit_notes + 1;
+                self.billing.credit(*note, under, at)?
+            }
+            BillingChange::Published { through } => self.billing.outbox.forget(through),
+        };
+        Ok(Outcome::BillingChanged { changed, revision: self.revision + 1, first_number })
+    }
+}
+
+impl Billing {
+    fn check_terms(&self, under: u64) -> Result<(), Refusal> {
+        if under == self.terms_version {
+            return self.outbox.check_room();
+        }
+        let message = "an organisation, a rate card or the invoices were changed meanwhile; try again";
+        Err(refuse(Code::VersionConflict, message))
+    }
+
+    /// Whether the catalog would take a card, as far as it looks into one.
+    ///
+    /// # Errors
+    /// [`Refusal`] says why not.
+    pub fn check_card(&self, card: &v1::RateCard) -> Result<(), Refusal> {
+        let v1::RateCard { name, text, currency, .. } = card;
+        check_name("a rate card", name)?;
+        if text.len() > CARD_BYTES {
+            let message = format!("the rate card has {} bytes; at most {CARD_BYTES} are taken", text.len());
+            return Err(malformed(message));
+        }
+        let Some(known) = self.card(name) else {
+            let message = format!("there are {CARDS} rate cards already; delete one that nobody has");
+            return if self.cards.size() < CARDS { Ok(()) } else { Err(malformed(message)) };
+        };
+        // What comes late for a month is billed on the next invoice, and one invoice has one currency.
+        let is_billed = !known.sealed_through.is_empty()
+            || self
+                .organisations()
+                .any(|row| row.organisation.rate_card == *name && !row.currency.is_empty());
+        if is_billed && known.card.currency != *currency {
+            let message = format!(
+                "rate card {name} cannot change to {currency}: those who have it were billed in {}; make another card",
+                known.card.currency
+            );
+            return Err(refuse(Code::MonthSealed, message));
+        }
+        Ok(())
+    }
+
+    fn put_card(&mut self, card: v1::RateCard, under: u64, at: Timestamp) -> Result<bool, Refusal> {
+        let known = self.card(&card.name);
+        if known.is_some_and(|known| known.card.text == card.text) {
+            return Ok(false);
+        }
+        self.check_card(&card)?;
+        self.check_terms(under)?;
+        let sealed_through = known.map(|known| known.sealed_through.clone()).unwrap_or_default();
+        let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: at.0, ..card };
+        // A card may be there before metering is, which then tells of it.
+        self.note_terms(Fact::RateCard(card.clone()), at);
+        self.deleted_cards.remove_mut(&card.name);
+        self.cards.insert_mut(card.name.clone(), CardRow { card: Arc::new(card), sealed_through });
+        Ok(true)
+    }
+
+    fn delete_card(&mut self, name: &str) -> Result<bool, Refusal> {
+        let Some(version) = self.card(name).map(|row| row.card.version) else { return Ok(false) };
+        if let Some(row) = self.organisations().find(|row| row.organisation.rate_card == name) {
+            let message =
+                format!("organisation {} has rate card {name}; give it another first", row.organisation.name);
+            return Err(refuse(Code::CardInUse, message));
+        }
+        self.cards.remove_mut(name);
+        self.deleted_cards.insert_mut(name.to_owned(), version);
+        self.terms_version += 1;
+        Ok(true)
+    }
+
+    fn check_metered(&self) -> Result<(), Refusal> {
+        self.metering().map(drop).ok_or_else(|| malformed("nothing is billed before usage is metered"))
+    }
+
+    fn seal(&mut self, invoices: Vec<v1::Invoice>, under: u64, at: Timestamp) -> Result<bool, Refusal> {
+        self.check_metered()?;
+        self.check_terms(under)?;
+        let mut billed = BTreeSet::new();
+        for invoice in &invoices {
+            let v1::Invoice { organisation: name, month, .. } = invoice;
+            let row = self.known_organisation(name)?;
+            if row.organisation.id != invoice.organisation_id || invoice.kind() != v1::invoice::Kind::Invoice
+            {
+                return Err(malformed(format!("this is no invoice of the organisation that is {name} now")));
+            }
+            // Months sort as their texts do.
+            if *month <= row.sealed_through || !billed.insert(name) {
+                let message =
+                    format!("organisation {name} has its invoice for {month}, or for a later month");
+                return Err(refuse(Code::MonthSealed, message));
+            }
+        }
+        let changed = !invoices.is_empty();
+        for invoice in invoices {
+            if let Some(row) = self.organisations.get_mut(&invoice.organisation) {
+                (row.sealed_through, row.currency) = (invoice.month.clone(), invoice.currency.clone());
+            }
+            if let Some(row) = self.cards.get_mut(&invoice.rate_card)
+                && row.sealed_through < invoice.month
+            {
+                row.sealed_through.clone_from(&invoice.month);
+            }
+            self.invoices += 1;
+            let number = invoice_number(invoice.kind(), self.invoices);
+            self.note_terms(Fact::Invoice(v1::Invoice { number, ..invoice }), at);
+        }
+        Ok(changed)
+    }
+
+    /// Its organisation may be gone: an invoice is corrected all the same.
+    fn credit(&mut self, note: v1::Invoice, under: u64, at: Timestamp) -> Result<bool, Refusal> {
+        self.check_metered()?;
+        self.check_terms(under)?;
+        if note.kind() != v1::invoice::Kind::CreditNote || note.corrects.is_empty() {
+            return Err(malformed("a credit note names the invoice that it corrects"));
+        }
+        self.credit_notes += 1;
+        let number = invoice_number(note.kind(), self.credit_notes);
+        self.note_terms(Fact::Invoice(v1::Invoice { number, ..note }), at);
+        Ok(true)
+    }
+}

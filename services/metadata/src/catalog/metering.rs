@@ -1,0 +1,96 @@
+//! The beginning of metering, the stream of usage, and the facts of tenants and streams that go there.
+
+use std::sync::Arc;
+
+use meridian_access::USAGE_STREAM;
+use meridian_types::limits::MESSAGE_BYTES_LABEL;
+use meridian_types::{StreamId, TenantId, Timestamp};
+use meridian_wire::v1;
+use meridian_wire::v1::billing_fact::Fact;
+
+use super::BILLING_COMMAND_BYTES;
+use super::billing::{Billing, Started};
+use super::refusal::{Refusal, malformed};
+use super::rows::{StreamRow, StreamSettings, TenantRow};
+use super::state::Catalog;
+
+const SECOND_MS: u64 = 1000;
+/// How long a window is unless somebody says otherwise, and at most.
+pub const HOUR_MS: u64 = 3600 * SECOND_MS;
+
+/// The largest event of the stream of usage: what one command brings, and what is put around it.
+const EVENT_BYTES: usize = BILLING_COMMAND_BYTES + 1024 * 1024;
+/// The label of that stream with the length of a window. Backups read it there: for GetMetering a node reads all usage.
+const WINDOW_LABEL: &str = "window.ms";
+
+impl Catalog {
+    /// Metering, organisations, quotas, budgets and rate cards.
+    pub fn billing(&self) -> &Billing {
+        &self.billing
+    }
+
+    /// The stream of usage, once metering has begun.
+    pub fn usage_stream(&self) -> Option<&Arc<StreamRow>> {
+        self.own_stream(USAGE_STREAM)
+    }
+
+    /// False: it had begun.
+    pub(super) fn start_metering(&mut self, window_ms: u64, at: Timestamp) -> Result<bool, Refusal> {
+        if !window_ms.is_multiple_of(SECOND_MS) || !HOUR_MS.is_multiple_of(window_ms) {
+            return Err(malformed(format!(
+                "a window of {window_ms} ms is not possible; take whole seconds that divide an hour, as 10 s, 5 min or 1 h"
+            )));
+        }
+        if self.billing.started.is_some() {
+            return Ok(false);
+        }
+        let largest = (MESSAGE_BYTES_LABEL.to_owned(), EVENT_BYTES.to_string());
+        let labels = [largest, (WINDOW_LABEL.to_owned(), window_ms.to_string())].into();
+        self.make_own_stream(USAGE_STREAM, StreamSettings { labels, ..StreamSettings::default() }, at)?;
+        let metering = v1::Metering { since_ms: at.0, window_ms };
+        let incarnations = self.regions().map(|region| (region.id, region.incarnation)).collect();
+        let next_stream = StreamId(self.next_stream);
+        self.billing.started = Some(Arc::new(Started { metering, next_stream, incarnations }));
+
+        self.billing.note(Fact::Metering(metering), at);
+        for region in self.regions.values() {
+            let fact = v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() };
+            self.billing.note(Fact::Region(fact), at);
+        }
+        for tenant in self.tenants.values() {
+            self.billing.note_tenant(tenant, Life::Begins, at);
+        }
+        for stream in self.streams.values() {
+            self.billing.note_stream(stream, Life::Begins, at);
+        }
+        for row in self.billing.cards.clone().values() {
+            self.billing.note(Fact::RateCard(v1::RateCard::clone(&row.card)), at);
+        }
+        Ok(true)
+    }
+}
+
+/// What becomes of a tenant or a stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Life {
+    Begins,
+    Ends,
+}
+
+/// The cluster's own tenant is never metered, so no fact names it.
+impl Billing {
+    pub(super) fn note_tenant(&mut self, tenant: &TenantRow, life: Life, at: Timestamp) {
+        if tenant.id != TenantId::SYSTEM {
+            let (name, deleted) = (tenant.name.to_string(), life == Life::Ends);
+            self.note(Fact::Tenant(v1::TenantFact { id: tenant.id.0, name, deleted }), at);
+        }
+    }
+
+    pub(super) fn note_stream(&mut self, stream: &StreamRow, life: Life, at: Timestamp) {
+        if stream.tenant != TenantId::SYSTEM {
+            let (name, deleted) = (stream.name.to_string(), life == Life::Ends);
+            let fact = v1::StreamFact { id: stream.id.0, tenant: stream.tenant.0, name, deleted };
+            self.note(Fact::Stream(fact), at);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Organisations, the tenants in them, and their budgets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use meridian_access::PrincipalName;
+use meridian_types::{TenantId, TenantName, Timestamp};
+use meridian_wire::v1;
+use meridian_wire::v1::billing_fact::Fact;
+
+use super::access_changes::own_tenant;
+use super::billing::{Billing, CardRow, OrganisationRow};
+use super::fields::{bad_name, check_labels, check_name, principal};
+use super::metering::HOUR_MS;
+use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::state::Catalog;
+
+/// The most of each that an organisation has: it is in memory on every node, and its invoice is one command.
+const TENANTS: usize = 5000;
+const OWNERS: usize = 100;
+const BUDGETS: usize = 100;
+const DISPLAY_NAME_BYTES: usize = 256;
+/// Of the names and labels of its tenants, each with those of the organisation, as an invoice has them.
+const TENANTS_BYTES: usize = 1024 * 1024;
+
+/// The most thresholds of a budget, and the highest, in per cent.
+const THRESHOLDS: usize = 10;
+const HIGHEST_THRESHOLD: u32 = 1000;
+/// Longer than any decimal number that prices are computed with.
+const AMOUNT_BYTES: usize = 40;
+
+/// What can be said of an organisation without the catalog: its name, and that nothing of it is too much.
+///
+/// # Errors
+/// [`Refusal`] says what is wrong.
+pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Refusal> {
+    let v1::Organisation { name, display_name, owners, labels, tenants, .. } = organisation;
+    check_name("an organisation", name)?;
+    check_labels("an organisation", labels)?;
+    tenants.iter().try_for_each(|tenant| check_labels("a tenant", &tenant.labels))?;
+    let bytes = |labels: &BTreeMap<String, String>| -> usize {
+        labels.iter().map(|(key, value)| key.len() + value.len()).sum()
+    };
+    let shared = bytes(labels);
+    let of_tenants = tenants.iter().map(|tenant| tenant.name.len() + bytes(&tenant.labels) + shared).sum();
+    for (count, most, what) in [
+        (display_name.len(), DISPLAY_NAME_BYTES, "bytes in its display name"),
+        (owners.len(), OWNERS, "owners"),
+        (tenants.len(), TENANTS, "tenants"),
+        (
+            of_tenants,
+            TENANTS_BYTES,
+            "bytes in its tenants' names and labels, its own counted for each tenant",
+        ),
+    ] {
+        if count > most {
+            return Err(malformed(format!(
+                "organisation {name} has {count} {what}; at most {most} are taken"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl Catalog {
+    pub(super) fn put_organisation(
+        &mut self,
+        mut wanted: v1::Organisation,
+        expected_version: Option<u64>,
+        at: Timestamp,
+    ) -> Result<bool, Refusal> {
+        check_organisation(&wanted)?;
+        let known = self.billing.organisation(&wanted.name).cloned().unwrap_or_default();
+        let version = known.organisation.version;
+        if let Some(expected) = expected_version.filter(|expected| *expected != version) {
+            let is = match (version, expected) {
+                (0, _) => "is not there".to_owned(),
+                (_, 0) => "is there already".to_owned(),
+                _ => format!("is at version {version}, not {expected}"),
+            };
+            let message = format!("organisation {} {is}; read it again and decide anew", wanted.name);
+            return Err(refuse(Code::VersionConflict, message));
+        }
+        wanted.owners.sort();
+        wanted.owners.dedup();
+        wanted.owners.iter().try_for_each(|owner| self.access.check_principal(&principal(owner)?))?;
+        self.find_tenants(&mut wanted)?;
+        self.billing.check_card_of(&wanted, &known)?;
+
+        (wanted.id, wanted.version) = (known.organisation.id, version);
+        wanted.created_at_ms = known.organisation.created_at_ms;
+        if wanted == *known.organisation {
+            return Ok(false);
+        }
+        self.billing.outbox.check_room()?;
+        self.start_metering(HOUR_MS, at)?;
+        if version == 0 {
+            self.billing.organisations_made += 1;
+            (wanted.id, wanted.created_at_ms) = (self.billing.organisations_made, at.0);
+        }
+        self.billing.revise(known, wanted, at);
+        Ok(true)
+    }
+
+    /// Puts its tenants in order, and gives them their numbers.
+    fn find_tenants(&self, organisation: &mut v1::Organisation) -> Result<(), Refusal> {
+        organisation.tenants.sort_by(|one, other| one.name.cmp(&other.name));
+        if let Some(twice) = organisation.tenants.windows(2).find(|two| two[0].name == two[1].name) {
+            return Err(malformed(format!("tenant {} is named twice", twice[0].name)));
+        }
+        for tenant in &mut organisation.tenants {
+            let id = self.metered_tenant(&tenant.name)?;
+            if let Some(other) = self.billing.members.get(&id).filter(|other| **other != organisation.name) {
+                let message =
+                    format!("tenant {} is in organisation {other}; take it out of that first", tenant.name);
+                return Err(refuse(Code::TenantInUse, message));
+            }
+            tenant.id = id.0;
+        }
+        Ok(())
+    }
+
+    /// A tenant that is there, and is not the cluster's own.
+    pub(super) fn metered_tenant(&self, name: &str) -> Result<TenantId, Refusal> {
+        let name = TenantName::new(name).map_err(|error| bad_name(&error))?;
+        if name.is_system() { Err(own_tenant()) } else { self.known_tenant(&name) }
+    }
+}
+
+impl Billing {
+    /// An organisation that is there.
+    ///
+    /// # Errors
+    /// [`Refusal`] says how to list those that are.
+    pub fn known_organisation(&self, name: &str) -> Result<&OrganisationRow, Refusal> {
+        check_name("an organisation", name)?;
+        self.organisation(name).ok_or_else(|| {
+            let message =
+                format!("there is no organisation {name}; `meridian org list` shows those that there are");
+            refuse(Code::BillingNotFound, message)
+        })
+    }
+
+    fn check_card_of(&self, wanted: &v1::Organisation, known: &OrganisationRow) -> Result<(), Refusal> {
+        let v1::Organisation { name, rate_card, .. } = wanted;
+        if rate_card.is_empty() {
+            return Ok(());
+        }
+        check_name("a rate card", rate_card)?;
+        let Some(CardRow { card, .. }) = self.card(rate_card) else {
+            let message = format!(
+                "there is no rate card {rate_card}; `meridian rate-card list` shows those that there are"
+            );
+            return Err(refuse(Code::BillingNotFound, message));
+        };
+        if !known.currency.is_empty() && known.currency != card.currency {
+            let message = format!(
+                "organisation {name} was billed in {}, and rate card {rate_card} is in {}; what comes late could not be billed. Make \
+                 another organisation for another currency",
+                known.currency, card.currency
+            );
+            return Err(refuse(Code::MonthSealed, message));
+        }
+        Ok(())
+    }
+
+    /// Has an organisation be so from now on, in its next version.
+    fn revise(&mut self, row: OrganisationRow, mut organisation: v1::Organisation, at: Timestamp) {
+        organisation.version += 1;
+        self.note_terms(Fact::Organisation(organisation.clone()), at);
+        self.release_tenants(&row);
+        self.insert_organisation(OrganisationRow { organisation: Arc::new(organisation), ..row });
+    }
+
+    pub(super) fn insert_organisation(&mut self, row: OrganisationRow) {
+        for tenant in &row.organisation.tenants {
+            self.members.insert_mut(TenantId(tenant.id), row.organisation.name.clone());
+        }
+        self.organisations.insert_mut(row.organisation.name.clone(), row);
+    }
+
+    fn release_tenants(&mut self, row: &OrganisationRow) {
+        for tenant in &row.organisation.tenants {
+            self.members.remove_mut(&TenantId(tenant.id));
+        }
+    }
+
+    pub(super) fn delete_organisation(&mut self, name: &str, at: Timestamp) -> bool {
+        let Some(row) = self.organisation(name).cloned() else { return false };
+        self.release_tenants(&row);
+        self.note_terms(Fact::OrganisationDeleted(row.organisation.id), at);
+        self.organisations.remove_mut(name)
+    }
+
+    /// A tenant that is deleted leaves its organisation.
+    pub(super) fn forget_member(&mut self, tenant: TenantId, at: Timestamp) {
+        if let Some(row) = self.organisation_of(tenant).cloned() {
+            let mut organisation = v1::Organisation::clone(&row.organisation);
+            organisation.tenants.retain(|member| member.id != tenant.0);
+            self.revise(row, organisation, at);
+        }
+    }
+
+    /// An account that is deleted owns nothing: another of its name begins without, as with grants.
+    pub(super) fn forget_owner(&mut self, account: &PrincipalName, at: Timestamp) {
+        let owned = self.organisations().filter(|row| row.is_owned_by(account));
+        for row in owned.cloned().collect::<Vec<_>>() {
+            let mut organisation = v1::Organisation::clone(&row.organisation);
+            organisation.owners.retain(|owner| owner != account.as_str());
+            self.revise(row, organisation, at);
+        }
+    }
+
+    pub(super) fn put_budget(&mut self, budget: v1::Budget) -> Result<bool, Refusal> {
+        let v1::Budget { organisation, name, amount, labels, thresholds } = &budget;
+        check_name("a budget", name)?;
+        check_labels("a budget", labels)?;
+        if !(1..=AMOUNT_BYTES).contains(&amount.len()) {
+            return Err(malformed("a budget's amount is a decimal number above 0, as 1500.00"));
+        }
+        let is_in_range = thresholds.iter().all(|threshold| (1..=HIGHEST_THRESHOLD).contains(threshold));
+        if thresholds.len() > THRESHOLDS || !is_in_range || !thresholds.is_sorted_by(|one, next| one < next) {
+            return Err(malformed(format!(
+                "a budget has at most {THRESHOLDS} thresholds, from 1 to {HIGHEST_THRESHOLD} per cent, each above the one before"
+            )));
+        }
+        let mut row = self.known_organisation(organisation)?.clone();
+        match row.budgets.get(name) {
+            Some(known) if **known == budget => return Ok(false),
+            None if row.budgets.size() >= BUDGETS => {
+                let message =
+                    format!("organisation {organisation} has {BUDGETS} budgets already; delete one");
+                return Err(malformed(message));
+            }
+            _ => {}
+        }
+        let organisation = organisation.clone();
+        row.budgets.insert_mut(name.clone(), Arc::new(budget));
+        self.organisations.insert_mut(organisation, row);
+        Ok(true)
+    }
+
+    pub(super) fn delete_budget(&mut self, organisation: &str, name: &str) -> bool {
+        self.organisations.get_mut(organisation).is_some_and(|row| row.budgets.remove_mut(name))
+    }
+}

@@ -1,0 +1,133 @@
+//! Quotas as rows, and the two limits that the catalog itself keeps: streams and partitions. Gateways keep the others.
+
+use std::sync::Arc;
+
+use meridian_access::PrincipalName;
+use meridian_types::{TenantId, TenantName, Timestamp};
+use meridian_wire::v1;
+
+use super::billing::Billing;
+use super::fields::{bad_name, principal};
+use super::metering::HOUR_MS;
+use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::state::Catalog;
+
+/// Whose a quota is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum QuotaHolder {
+    /// A tenant's.
+    Tenant(TenantName),
+    /// A principal's.
+    Principal(PrincipalName),
+}
+
+impl QuotaHolder {
+    /// By the two fields of a message, of which one is empty.
+    ///
+    /// # Errors
+    /// None is, or both are, or the name is none.
+    pub fn named(tenant: &str, name: &str) -> Result<Self, Refusal> {
+        match (tenant.is_empty(), name.is_empty()) {
+            (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| bad_name(&error)),
+            (true, false) => principal(name).map(Self::Principal),
+            _ => Err(malformed("a quota is of a tenant or of a principal; name one of the two")),
+        }
+    }
+}
+
+impl Catalog {
+    /// How many partitions a tenant's streams have together.
+    pub fn partition_count(&self, tenant: TenantId) -> u64 {
+        self.partitions.get(&tenant).copied().unwrap_or(0)
+    }
+
+    /// Notes that a tenant's stream had so many partitions, and has so many now.
+    pub(super) fn count_partitions(&mut self, tenant: TenantId, before: u32, now: u32) {
+        match (self.partition_count(tenant) + u64::from(now)).saturating_sub(before.into()) {
+            0 => drop(self.partitions.remove_mut(&tenant)),
+            count => self.partitions.insert_mut(tenant, count),
+        }
+    }
+
+    /// Whether a tenant may have so many more. What it has above a quota that was lowered stays.
+    pub(super) fn check_quota(&self, tenant: TenantId, streams: u32, partitions: u32) -> Result<(), Refusal> {
+        let Some(quota) = self.billing.tenant_quota(tenant) else { return Ok(()) };
+        for (what, limit, has, more) in [
+            ("streams", quota.streams, self.stream_count(tenant) as u64, streams),
+            ("partitions", quota.partitions, self.partition_count(tenant), partitions),
+        ] {
+            let wanted = has + u64::from(more);
+            let Some(limit) = limit.filter(|limit| more > 0 && wanted > *limit) else { continue };
+            let (name, excess) = (&quota.tenant, wanted - limit);
+            let message = format!(
+                "tenant {name} has a quota of {limit} on {what}, and would have {wanted}, which is {excess} above it; delete a stream, \
+                 or have the quota raised with `meridian quota set`"
+            );
+            let refusal = refuse(Code::QuotaUsedUp, message).with("subject", format_args!("tenant:{name}"));
+            return Err(refusal.with("quota", what).with("limit", limit).with("excess", excess));
+        }
+        Ok(())
+    }
+
+    pub(super) fn put_quota(&mut self, quota: v1::Quota, at: Timestamp) -> Result<bool, Refusal> {
+        let quota = Arc::new(quota);
+        match QuotaHolder::named(&quota.tenant, &quota.principal)? {
+            QuotaHolder::Tenant(name) => {
+                let tenant = self.metered_tenant(name.as_str())?;
+                if self.billing.tenant_quota(tenant) == Some(&quota) {
+                    return Ok(false);
+                }
+                // Only the stream of usage knows these two.
+                if quota.stored_bytes.or(quota.mirrored_bytes).is_some() {
+                    self.start_metering(HOUR_MS, at)?;
+                }
+                self.billing.tenant_quotas.insert_mut(tenant, quota);
+            }
+            QuotaHolder::Principal(name) => {
+                if quota
+                    .streams
+                    .or(quota.partitions)
+                    .or(quota.stored_bytes)
+                    .or(quota.mirrored_bytes)
+                    .is_some()
+                {
+                    return Err(malformed(format!(
+                        "streams, partitions, stored and mirrored bytes are a tenant's; {name} can be limited in ingress, egress, \
+                         requests and connections"
+                    )));
+                }
+                self.access.check_principal(&name)?;
+                if self.billing.principal_quota(&name) == Some(&quota) {
+                    return Ok(false);
+                }
+                self.billing.principal_quotas.insert_mut(name, quota);
+            }
+        }
+        self.billing.quota_version += 1;
+        Ok(true)
+    }
+
+    pub(super) fn delete_quota(&mut self, tenant: &str, principal: &str) -> Result<bool, Refusal> {
+        Ok(match QuotaHolder::named(tenant, principal)? {
+            QuotaHolder::Tenant(name) => {
+                let tenant = self.tenant_named(&name).map(|row| row.id);
+                tenant.is_some_and(|tenant| self.billing.drop_tenant_quota(tenant))
+            }
+            QuotaHolder::Principal(name) => self.billing.drop_principal_quota(&name),
+        })
+    }
+}
+
+impl Billing {
+    pub(super) fn drop_tenant_quota(&mut self, tenant: TenantId) -> bool {
+        let was_there = self.tenant_quotas.remove_mut(&tenant);
+        self.quota_version += u64::from(was_there);
+        was_there
+    }
+
+    pub(super) fn drop_principal_quota(&mut self, principal: &PrincipalName) -> bool {
+        let was_there = self.principal_quotas.remove_mut(principal);
+        self.quota_version += u64::from(was_there);
+        was_there
+    }
+}

@@ -1,0 +1,77 @@
+//! Reports of usage that no second region had when the node stopped, in a file of the data folder: its next start sends them.
+//!
+//! ```text
+//! "MERUSAGE" | version: u32 | for each report, the oldest first: length: u32 | UsageFrame        (little endian)
+//! ```
+//!
+//! Starts: nothing. An error: that usage is not billed, and reconciliation names the node. Must never change a file that it cannot read:
+//! the release that wrote it may come back.
+
+use std::io;
+use std::path::Path;
+
+use meridian_files::{Readers, replace};
+
+const FILE: &str = "usage-reports";
+const MAGIC: &[u8] = b"MERUSAGE";
+const VERSION: u32 = 1;
+
+/// What was saved; empty: nothing.
+pub(super) fn load(folder: &Path) -> io::Result<Vec<u8>> {
+    let path = folder.join(FILE);
+    let bytes = match std::fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read?,
+    };
+    let header = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<4>);
+    let why = match header.map(|(version, reports)| (u32::from_le_bytes(*version), reports)) {
+        Some((VERSION, reports)) => return Ok(reports.to_vec()),
+        Some((version, _)) => {
+            format!("is of format {version}, and this build knows {VERSION}; upgrade this node")
+        }
+        None => "is damaged; delete it".to_owned(),
+    };
+    Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} {why}", path.display())))
+}
+
+/// Takes the place of what was saved. Where there is nothing, there is no file.
+pub(super) fn save(folder: &Path, reports: &[u8]) -> io::Result<()> {
+    let (path, before) = (folder.join(FILE), load(folder)?);
+    if reports.is_empty() {
+        return if before.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
+    }
+    let bytes = [MAGIC, &VERSION.to_le_bytes()[..], reports].concat();
+    replace(&path, &bytes[..], Readers::Owner)
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn golden_file() {
+        let (folder, reports) = (TempDir::new().unwrap(), b"\x03\0\0\0one");
+        let (folder, file) = (folder.path(), folder.path().join("usage-reports"));
+        save(folder, reports).unwrap();
+        assert_eq!(std::fs::read(&file).unwrap(), b"MERUSAGE\x01\0\0\0\x03\0\0\0one");
+        assert_eq!(load(folder).unwrap(), reports);
+        for _ in 0..2 {
+            save(folder, &[]).unwrap();
+            assert!(!file.exists() && load(folder).unwrap().is_empty());
+        }
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_refused_and_stays() {
+        let folder = TempDir::new().unwrap();
+        let (folder, file) = (folder.path(), folder.path().join(FILE));
+        for (text, says) in [("MERUSAGE\x02\0\0\0new", "of format 2"), ("MERUSAGE\x01", "damaged")] {
+            std::fs::write(&file, text).unwrap();
+            assert!(load(folder).unwrap_err().to_string().contains(says), "{says}");
+            assert!(save(folder, b"other").is_err() && save(folder, &[]).is_err());
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! What has happened to lanes, for whoever meters them: which have changed, and what a copy went on without. In memory alone.
+//!
+//! In: lanes whose rows were written. Out: those of a shard since it was last asked. Must never grow for a shard that nobody watches, but by
+//! what was skipped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use meridian_types::{Lane, ShardId};
+use parking_lot::Mutex;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct LaneChanges {
+    changed: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
+    skipped: Mutex<BTreeMap<Lane, Range<u64>>>,
+}
+
+impl LaneChanges {
+    /// The lanes of a shard that have grown or were trimmed since the last call. None: it was not watched, and is from now on.
+    pub fn take(&self, shard: ShardId) -> Option<BTreeSet<Lane>> {
+        self.changed.lock().insert(shard, BTreeSet::new())
+    }
+
+    /// Watches a shard no more.
+    pub fn leave(&self, shard: ShardId) {
+        self.changed.lock().remove(&shard);
+    }
+
+    /// The last run of a lane's bytes, counted from offset 0, that this replica went on without since the index was opened.
+    pub fn skipped(&self, lane: Lane) -> Option<Range<u64>> {
+        self.skipped.lock().get(&lane).cloned()
+    }
+
+    /// To be called after their rows are written: whoever hears of them reads those.
+    pub(super) fn note(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
+        if let Some(changed) = self.changed.lock().get_mut(&shard) {
+            changed.extend(lanes);
+        }
+    }
+
+    /// To be called before its row is written: nobody is to take these bytes for some that came.
+    pub(super) fn note_skipped(&self, lane: Lane, bytes: Range<u64>) {
+        let mut skipped = self.skipped.lock();
+        let before = skipped.get(&lane).filter(|before| before.end == bytes.start);
+        let start = before.map_or(bytes.start, |before| before.start);
+        skipped.insert(lane, start..bytes.end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Origin, Partition, RegionId, StreamId};
+
+    use super::*;
+
+    fn lane(stream: u64) -> Lane {
+        Lane { stream: StreamId(stream), partition: Partition(0), origin: Origin::first(RegionId(1)) }
+    }
+
+    #[test]
+    fn changes_are_told_once_and_only_to_who_watches() {
+        let (changes, shard) = (LaneChanges::default(), ShardId::default());
+        changes.note(shard, [lane(1)]);
+        assert_eq!(changes.take(shard), None);
+        changes.note(shard, [lane(2), lane(3), lane(2)]);
+        assert_eq!(changes.take(shard), Some([lane(2), lane(3)].into()));
+        assert_eq!(changes.take(shard), Some([].into()));
+        changes.leave(shard);
+        changes.note(shard, [lane(4)]);
+        assert_eq!(changes.take(shard), None);
+    }
+
+    #[test]
+    fn skips_with_nothing_between_them_are_one() {
+        let changes = LaneChanges::default();
+        changes.note_skipped(lane(1), 10..20);
+        changes.note_skipped(lane(1), 20..50);
+        assert_eq!((changes.skipped(lane(1)), changes.skipped(lane(2))), (Some(10..50), None));
+        changes.note_skipped(lane(1), 70..80);
+        assert_eq!(changes.skipped(lane(1)), Some(70..80));
+    }
+}

@@ -91,6 +91,9 @@ else
     if command -v micromamba >/dev/null || command -v mamba >/dev/null || command -v conda >/dev/null; then
         step 'SeaweedFS, for backups' infra/object-store/fetch.sh
     fi
+    # And the database that a sink fills.
+    postgres() { infra/postgres/fetch.sh || (($? == 3)); }
+    step 'PostgreSQL, for sinks' postgres
     step 'building the tests' cargo test --locked --workspace --exclude meridian-tidy --no-run
     # The binary of the command's own tests serves the chaos tests too: built alone it would need every dependency again,
     # with other features.

@@ -14,6 +14,7 @@ use crate::error::{Holder, TlsError};
 use crate::files::TlsFiles;
 use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
+use crate::scrutiny::{AnyHost, Scrutiny};
 use crate::store::{Role, Store};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{Expected, PeerCertificate, Verifier};
@@ -37,8 +38,9 @@ pub enum Whom {
 #[derive(Clone)]
 pub struct ClientTls {
     store: Arc<Store>,
-    /// It offers HTTP/1.1, and not HTTP/2.
-    speaks_http1: bool,
+    /// What it offers in place of HTTP/2.
+    protocol: Option<&'static [u8]>,
+    scrutiny: Scrutiny,
 }
 
 impl ClientTls {
@@ -51,13 +53,19 @@ impl ClientTls {
     }
 
     pub(crate) fn sharing(store: Arc<Store>) -> Self {
-        Self { store, speaks_http1: false }
+        Self { store, protocol: None, scrutiny: Scrutiny::Whole }
     }
 
     /// The same for servers of HTTP/1.1, as object stores are.
     #[must_use]
     pub fn for_http1(self) -> Self {
-        Self { speaks_http1: true, ..self }
+        Self { protocol: Some(b"http/1.1"), ..self }
+    }
+
+    /// The same for PostgreSQL, whose users choose how much of its certificate is checked.
+    #[must_use]
+    pub fn for_postgres(self, scrutiny: Scrutiny) -> Self {
+        Self { protocol: Some(b"postgresql"), scrutiny, ..self }
     }
 
     /// Does the handshake with `whom`, over a connection that leads there. Files that have changed are read again before.
@@ -93,9 +101,13 @@ impl ClientTls {
             }
         };
         let ca = store.files.ca.as_deref();
-        let config = if self.speaks_http1 {
+        let config = if let Some(protocol) = self.protocol {
             let mut config = ClientConfig::clone(&config);
-            config.alpn_protocols = vec![b"http/1.1".to_vec()];
+            config.alpn_protocols = vec![protocol.to_vec()];
+            if self.scrutiny != Scrutiny::Whole {
+                let trust = (self.scrutiny == Scrutiny::Authority).then(|| trust.clone());
+                config.dangerous().set_certificate_verifier(Arc::new(AnyHost(trust)));
+            }
             Arc::new(config)
         } else {
             config
@@ -112,7 +124,8 @@ impl ClientTls {
                 heard.map_err(broken)?;
             }
         }
-        let chain = stream.get_ref().1.peer_certificates();
+        // Only what has passed the whole check is looked at again later.
+        let chain = stream.get_ref().1.peer_certificates().filter(|_| self.scrutiny == Scrutiny::Whole);
         let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected, trust));
         Ok(MaybeTlsStream::tls(TlsStream::Client(stream), store.clone(), Holder::Server, certificate))
     }

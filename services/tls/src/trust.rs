@@ -137,6 +137,18 @@ impl Trust {
         as_others.iter().try_for_each(|expected| self.check(expected, own, between, UnixTime::now()))
     }
 
+    /// Whether a server's certificate is valid and of one of the CAs, whomever it names.
+    pub fn check_chain(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let algorithms = provider().signature_verification_algorithms.all;
+        let own = ParsedCertificate::try_from(own)?;
+        rustls::client::verify_server_cert_signed_by_trust_anchor(&own, &self.roots, between, now, algorithms)
+    }
+
     /// Whether who showed `own` and `between` is who is expected.
     fn check(
         &self,
@@ -154,15 +166,7 @@ impl Trust {
                 verified.map_err(|error| port_for_nodes(own, name).unwrap_or(error))?;
             }
             Expected::Node(_) => {
-                let algorithms = provider().signature_verification_algorithms.all;
-                let parsed = ParsedCertificate::try_from(own)?;
-                rustls::client::verify_server_cert_signed_by_trust_anchor(
-                    &parsed,
-                    &self.roots,
-                    between,
-                    now,
-                    algorithms,
-                )?;
+                self.check_chain(own, between, now)?;
                 if self.has_revocations {
                     // A node's certificate serves both sides, and only this check knows of revocation without a host's name.
                     self.callers.verify_client_cert(own, between, now)?;

@@ -1,0 +1,118 @@
+//! Brings records to one receiver, and moves the sink's position behind them. It returns once each is taken, passed over, or set aside.
+
+use meridian_types::{Clock as _, SystemClock};
+
+use crate::config::Sink;
+use crate::error::SinkError;
+use crate::position::Position;
+use crate::receiver::Receiver;
+use crate::record::Record;
+use crate::refused::{Refusal, Refused};
+use crate::retry::{News, Retry};
+use crate::verdict::{Fit, NotTaken};
+
+/// Why a round ends before it is through.
+pub(crate) enum Stop {
+    /// The stream cannot be read now.
+    Source(SinkError),
+    /// The receiver has another position, which is the sink's now.
+    Moved,
+    /// The sink cannot go on.
+    End(SinkError),
+}
+
+pub(crate) struct Carrier<'a> {
+    pub sink: &'a Sink,
+    pub receiver: Receiver,
+    pub retry: Retry<'a>,
+    pub position: Position,
+}
+
+impl Carrier<'_> {
+    /// Whether a record is for the receiver, by the sink's settings too.
+    pub fn fit(&self, record: &Record) -> Fit {
+        let is_of_other_meter =
+            record.usage().is_some_and(|usage| !self.sink.meters.contains(&usage.used.meter));
+        if record.time() < self.sink.since || is_of_other_meter {
+            return Fit::NotItsOwn;
+        }
+        self.receiver.fit(record, SystemClock.now())
+    }
+
+    pub async fn carry(
+        &mut self,
+        cluster: &str,
+        records: Vec<(Record, Fit)>,
+        to: Position,
+        refused: &Refused,
+    ) -> Result<(), Stop> {
+        let (mut fitting, mut unfit, mut refusals) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut sent, mut passed_over) = (0, 0);
+        let refusal = |record: &Record, why| Refusal { id: record.id.clone(), why, entry: record.entry() };
+        for (record, fit) in records {
+            match fit {
+                Fit::Yes => fitting.push(record),
+                Fit::NotItsOwn => passed_over += 1,
+                Fit::No(why) => unfit.push(refusal(&record, why)),
+            }
+        }
+        // A batch that is refused is halved until it is known whose fault that is. The position goes with the last part.
+        let mut parts = vec![&fitting[..]];
+        while let Some(part) = parts.pop() {
+            if parts.is_empty() {
+                self.set_aside(&mut refusals, refused)?;
+            }
+            let position = if parts.is_empty() { &to } else { &self.position };
+            match (self.receiver.send(cluster, part, &self.position, position).await, part) {
+                (Ok(()), []) => {}
+                (Ok(()), _) => {
+                    sent += part.len() as u64;
+                    self.retry.succeeded().map_err(Stop::End)?;
+                }
+                (Err(NotTaken::Later { why, after }), _) => {
+                    self.retry.failed(SinkError::GivenUp(why), after).await.map_err(Stop::End)?;
+                    parts.push(part);
+                }
+                (Err(NotTaken::Refused(why)), []) => return Err(Stop::End(SinkError::GivenUp(why))),
+                (Err(NotTaken::Refused(why)), [record]) => {
+                    refusals.push(refusal(record, why));
+                    if parts.is_empty() {
+                        parts.push(&[]);
+                    }
+                }
+                (Err(NotTaken::Refused(_)), _) => {
+                    let (first, second) = part.split_at(part.len() / 2);
+                    parts.extend([second, first]);
+                }
+                (Err(NotTaken::Elsewhere(position)), _) => {
+                    let note = "the database is at another position than the state file; it goes on from the database's";
+                    self.retry.tell(News::Note(note.to_owned()));
+                    self.arrive(position, 0, 0)?;
+                    return Err(Stop::Moved);
+                }
+            }
+        }
+        // Not before the rest is taken: each run that gives up meanwhile would add them again.
+        self.set_aside(&mut unfit, refused)?;
+        self.arrive(to, sent, passed_over)
+    }
+
+    fn set_aside(&self, refusals: &mut Vec<Refusal>, refused: &Refused) -> Result<(), Stop> {
+        refused.add(refusals).map_err(Stop::End)?;
+        let records = refusals.len();
+        if let Some(Refusal { id, why, .. }) = refusals.drain(..).next() {
+            self.retry.tell(News::SetAside { records, first: id, why });
+        }
+        Ok(())
+    }
+
+    fn arrive(&mut self, position: Position, sent: u64, passed_over: u64) -> Result<(), Stop> {
+        let written = self.retry.state.change(&self.sink.name, |state| {
+            state.position = position.clone();
+            state.sent = state.sent.saturating_add(sent);
+            state.passed_over = state.passed_over.saturating_add(passed_over);
+        });
+        self.position = position;
+        written.map_err(Stop::End)
+    }
+}

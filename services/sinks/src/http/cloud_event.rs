@@ -1,0 +1,25 @@
+//! CloudEvents 1.0, in its JSON format.
+
+use meridian_types::Timestamp;
+use serde_json::{Value, json};
+
+use crate::record::rfc3339;
+
+/// The media type of one event.
+pub(super) const ONE: &str = "application/cloudevents+json";
+/// That of an array of them.
+pub(super) const BATCH: &str = "application/cloudevents-batch+json";
+
+pub(super) fn event(
+    cluster: &str,
+    id: &str,
+    kind: &str,
+    subject: &str,
+    time: Timestamp,
+    data: Value,
+) -> Value {
+    json!({
+        "specversion": "1.0", "id": id, "source": format!("urn:uuid:{cluster}"), "type": kind, "subject": subject,
+        "time": rfc3339(time), "datacontenttype": "application/json", "data": data,
+    })
+}

@@ -1,0 +1,30 @@
+//! Lago's batches of events (getlago.com/docs/api-reference/events/batch).
+
+use serde_json::{Value, json};
+
+use super::caller::Caller;
+use super::customer::each;
+use crate::config::Mapping;
+use crate::record::Record;
+use crate::verdict::NotTaken;
+
+pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record]) -> Result<(), NotTaken> {
+    let events = mapping.events(records).into_iter().map(|event| {
+        json!({
+            "transaction_id": event.id, "external_subscription_id": event.customer, "code": event.name,
+            "timestamp": event.usage.used.from.0 / 1000, "properties": event.properties(),
+        })
+    });
+    let body = json!({ "events": events.collect::<Value>() });
+    let answer = caller.post("/api/v1/events/batch", "application/json", body.to_string()).await?;
+    // It refuses a whole batch for one event that it has. So only of an event that went alone does that mean that all is there.
+    if records.len() == 1 && answer.status == 422 && answer.text.contains("\"value_already_exist\"") {
+        return Ok(());
+    }
+    answer.verdict()
+}
+
+/// The codes of its first hundred billable metrics.
+pub(super) async fn meters(caller: &Caller) -> Result<Vec<String>, String> {
+    Ok(each(&caller.get("/api/v1/billable_metrics?per_page=100").await?["billable_metrics"], "code"))
+}

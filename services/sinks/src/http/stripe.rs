@@ -1,0 +1,97 @@
+//! Stripe's meter events (docs.stripe.com/api/billing/meter-event/create): a form for each.
+
+use std::fmt::Write as _;
+
+use meridian_types::{Clock as _, SystemClock, Timestamp};
+
+use super::caller::Caller;
+use super::customer::each;
+use crate::config::Mapping;
+use crate::record::{Record, rfc3339};
+use crate::verdict::{Fit, NotTaken};
+
+/// Stripe takes 35 days. An hour is left for clocks and retries.
+const OLDEST_MS: u64 = (35 * 24 - 1) * 3_600_000;
+/// And five minutes ahead.
+const AHEAD_MS: u64 = 4 * 60_000;
+/// A value has 15 digits at most. Byte-seconds can have more, and go as several events.
+const LARGEST: i128 = 999_999_999_999_999;
+/// As so many at most: 1 PiB that is held for an hour needs 4,054.
+const PARTS: i128 = 100_000;
+
+pub(super) fn fit(mapping: &Mapping, record: &Record, now: Timestamp) -> Fit {
+    match mapping.event(record).map(|event| &event.usage.used) {
+        Err(fit) => fit,
+        // With another time it would be billed in another period.
+        Ok(used) if now.0.saturating_sub(used.from.0) > OLDEST_MS => Fit::No(format!(
+            "it is of {}, and Stripe takes nothing older than 35 days; bill it by hand, or pass over it by `since`",
+            rfc3339(used.from)
+        )),
+        Ok(used) if used.quantity.saturating_abs() > LARGEST * PARTS => Fit::No(format!(
+            "{} {} are too many for Stripe; bill them by hand",
+            used.quantity,
+            used.meter.unit()
+        )),
+        Ok(_) => Fit::Yes,
+    }
+}
+
+pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record]) -> Result<(), NotTaken> {
+    for event in mapping.events(records) {
+        let used = &event.usage.used;
+        if used.from.0 > SystemClock.now().0.saturating_add(AHEAD_MS) {
+            let why = format!(
+                "usage of {} is ahead of this machine's clock, and Stripe takes none of the future",
+                rfc3339(used.from)
+            );
+            return Err(NotTaken::later(why));
+        }
+        let (mut rest, mut part) = (used.quantity, 1);
+        while rest != 0 {
+            let value = rest.clamp(-LARGEST, LARGEST);
+            let identifier = if part == 1 { event.id.to_owned() } else { format!("{}-{part}", event.id) };
+            let body = form(&[
+                ("event_name", &event.name),
+                ("identifier", &identifier),
+                ("timestamp", &(used.from.0 / 1000).to_string()),
+                ("payload[stripe_customer_id]", event.customer),
+                ("payload[value]", &value.to_string()),
+            ]);
+            let answer =
+                caller.post("/v1/billing/meter_events", "application/x-www-form-urlencoded", body).await?;
+            // That refusal has no code, only its words.
+            let is_there = answer.json()["error"]["message"].as_str().is_some_and(|message| {
+                message.contains(&format!("already exists with identifier {identifier}"))
+            });
+            if !is_there {
+                answer.verdict()?;
+            }
+            (rest, part) = (rest - value, part + 1);
+        }
+    }
+    Ok(())
+}
+
+/// The event names of its first hundred active meters.
+pub(super) async fn meters(caller: &Caller) -> Result<Vec<String>, String> {
+    Ok(each(&caller.get("/v1/billing/meters?status=active&limit=100").await?["data"], "event_name"))
+}
+
+fn form(fields: &[(&str, &str)]) -> String {
+    let encoded = |text: &str| {
+        text.bytes().fold(String::new(), |mut all, byte| {
+            if byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
+                all.push(byte.into());
+            } else {
+                // Writing to a string does not fail.
+                let _ = write!(all, "%{byte:02X}");
+            }
+            all
+        })
+    };
+    fields
+        .iter()
+        .map(|(key, value)| format!("{}={}", encoded(key), encoded(value)))
+        .collect::<Vec<_>>()
+        .join("&")
+}

@@ -1,0 +1,83 @@
+//! A webhook: CloudEvents in structured or batched mode, signed as Standard Webhooks says (standardwebhooks.com, version `v1`).
+
+use aws_lc_rs::{digest, hmac};
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use http::Request;
+use http::header::CONTENT_TYPE;
+use meridian_types::{Clock as _, SystemClock};
+use meridian_wire::v1::invoice::Kind;
+use serde_json::{Value, json};
+
+use super::caller::{Answer, Caller};
+use super::cloud_event::{self, BATCH, ONE};
+use crate::record::{Body, Record};
+use crate::secret::Secret;
+use crate::verdict::NotTaken;
+
+/// A secret has several keys while one replaces another.
+pub(super) fn keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
+    let key = |text: &str| {
+        let bytes = STANDARD.decode(text.strip_prefix("whsec_")?).ok()?;
+        (24..=64).contains(&bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+    };
+    let keys = secret.and_then(|secret| secret.reveal().split_whitespace().map(key).collect());
+    keys.ok_or_else(|| {
+        "the secret must be whsec_ and 24 to 64 bytes in base64, as `echo whsec_$(openssl rand -base64 32)` makes one".to_owned()
+    })
+}
+
+pub(super) async fn send(
+    caller: &Caller,
+    cluster: &str,
+    records: &[Record],
+    in_batches: bool,
+) -> Result<(), NotTaken> {
+    let events = records.iter().map(|record| {
+        let (kind, subject) = match &record.body {
+            Body::Usage(usage) if usage.used.reason.is_some() => ("meridian.usage.adjusted", &usage.tenant),
+            Body::Usage(usage) => ("meridian.usage.sealed", &usage.tenant),
+            Body::Invoice(it) if it.kind() == Kind::CreditNote => {
+                ("meridian.credit_note.sealed", &it.organisation)
+            }
+            Body::Invoice(it) => ("meridian.invoice.sealed", &it.organisation),
+        };
+        cloud_event::event(cluster, &record.id, kind, subject, record.time(), record.data())
+    });
+    post(caller, events.collect(), in_batches).await.map_err(NotTaken::later)?.verdict()
+}
+
+/// Only a request shows whether the signature passes.
+pub(super) async fn check(caller: &Caller, cluster: &str, in_batches: bool) -> Result<String, String> {
+    let now = SystemClock.now();
+    let event =
+        cloud_event::event(cluster, &format!("check-{}", now.0), "meridian.check", "check", now, json!({}));
+    let answer = post(caller, vec![event], in_batches).await?;
+    if answer.status.is_success() {
+        Ok("it takes a signed event of type meridian.check".to_owned())
+    } else {
+        Err(answer.told())
+    }
+}
+
+async fn post(caller: &Caller, events: Vec<Value>, in_batches: bool) -> Result<Answer, String> {
+    let ids = events.iter().filter_map(|event| event["id"].as_str()).collect::<Vec<_>>().join(" ");
+    let (id, media_type, body) = match &events[..] {
+        [event] if !in_batches => (ids, ONE, event.to_string()),
+        _ => {
+            let all = URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, ids.as_bytes()));
+            (format!("batch-{all}"), BATCH, Value::from(events).to_string())
+        }
+    };
+    let secret = caller.secret()?;
+    let seconds = SystemClock.now().0 / 1000;
+    let signed = format!("{id}.{seconds}.{body}");
+    let sign = |key: &hmac::Key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed.as_bytes())));
+    let signatures: Vec<String> = keys(secret.as_ref())?.iter().map(sign).collect();
+    let request = Request::post(&caller.url)
+        .header(CONTENT_TYPE, format!("{media_type}; charset=utf-8"))
+        .header("webhook-id", id)
+        .header("webhook-timestamp", seconds)
+        .header("webhook-signature", signatures.join(" "));
+    caller.call(request, body, secret.as_ref()).await
+}

@@ -1,0 +1,128 @@
+//! A connection to PostgreSQL, encrypted as its `sslmode` says, by the same TLS as everything else.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures::future::BoxFuture;
+use meridian_tls::{ClientTls, MaybeTlsStream, Scrutiny, TlsError, Whom};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
+use tokio_postgres::{Client, config};
+
+use crate::config::{Database, Sink, SslMode};
+use crate::error::with_causes;
+use crate::secret::SecretAt;
+
+pub(super) struct Dialer {
+    database: Database,
+    password: Option<SecretAt>,
+    tls: Option<ClientTls>,
+}
+
+/// Closed when dropped, also while the server is silent.
+pub(super) struct Connection {
+    pub client: Client,
+    task: JoinHandle<Result<(), tokio_postgres::Error>>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Dialer {
+    pub fn new(sink: &Sink, database: &Database) -> Result<Self, String> {
+        sink.secret.as_ref().map(SecretAt::read).transpose()?;
+        let scrutiny = match database.sslmode {
+            SslMode::Disable => None,
+            // As libpq: a CA that is named is used.
+            SslMode::Prefer | SslMode::Require if sink.tls.ca.is_none() => Some(Scrutiny::Nothing),
+            SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(Scrutiny::Authority),
+            SslMode::VerifyFull => Some(Scrutiny::Whole),
+        };
+        let tls =
+            scrutiny.map(|scrutiny| ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(scrutiny)));
+        let tls = tls.transpose().map_err(|error| error.to_string())?;
+        Ok(Self { database: database.clone(), password: sink.secret.clone(), tls })
+    }
+
+    pub async fn connect(&self) -> Result<Connection, String> {
+        let Database { host, port, name, user, schema, sslmode } = &self.database;
+        let mut settings = config::Config::new();
+        settings.user(user).dbname(name).application_name("meridian sink").ssl_mode(match sslmode {
+            SslMode::Disable => config::SslMode::Disable,
+            SslMode::Prefer => config::SslMode::Prefer,
+            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => config::SslMode::Require,
+        });
+        // The server lets go of the locks of a sink that has vanished.
+        settings.options(format!("-c search_path={schema} -c idle_in_transaction_session_timeout=60s"));
+        if let Some(password) = &self.password {
+            settings.password(password.read()?.reveal());
+        }
+        let failed = |error: &dyn std::error::Error| format!("{host}:{port}: {}", with_causes(error));
+        let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| failed(&error))?;
+        tcp.set_nodelay(true).map_err(|error| failed(&error))?;
+        let handshake = Handshake { tls: self.tls.clone(), host: host.clone() };
+        let (client, connection) =
+            settings.connect_raw(tcp, handshake).await.map_err(|error| failed(&error))?;
+        Ok(Connection { client, task: tokio::spawn(connection) })
+    }
+}
+
+struct Handshake {
+    tls: Option<ClientTls>,
+    host: String,
+}
+
+impl TlsConnect<TcpStream> for Handshake {
+    type Stream = Encrypted;
+    type Error = TlsError;
+    type Future = BoxFuture<'static, Result<Encrypted, TlsError>>;
+
+    fn connect(self, tcp: TcpStream) -> Self::Future {
+        Box::pin(async move {
+            let tls = self.tls.ok_or(TlsError::NoAuthority)?;
+            tls.connect(tcp, &Whom::Host(self.host)).await.map(Encrypted)
+        })
+    }
+}
+
+struct Encrypted(MaybeTlsStream<TcpStream>);
+
+impl TlsStream for Encrypted {
+    fn channel_binding(&self) -> ChannelBinding {
+        ChannelBinding::none()
+    }
+}
+
+impl AsyncRead for Encrypted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Encrypted {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}

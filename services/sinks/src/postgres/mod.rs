@@ -1,0 +1,141 @@
+//! PostgreSQL as a receiver. Rows and position change in one transaction, and the position that is there counts: so each record is there
+//! once, after a commit whose answer was lost, a lost state file, or a database that was put back from a backup.
+
+mod connect;
+mod tables;
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_postgres::Transaction;
+
+use self::connect::{Connection, Dialer};
+use crate::config::{Database, Sink};
+use crate::error::with_causes;
+use crate::position::Position;
+use crate::record::Record;
+use crate::verdict::NotTaken;
+
+/// For connecting and one transaction.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub(crate) struct Postgres {
+    dialer: Dialer,
+    schema: String,
+    /// One whose tables were looked at.
+    connection: Option<Connection>,
+}
+
+impl From<tokio_postgres::Error> for NotTaken {
+    fn from(error: tokio_postgres::Error) -> Self {
+        // Classes 22 and 23 are about a row's values.
+        match error.code().and_then(|state| state.code().get(..2)) {
+            Some("22" | "23") => Self::Refused(with_causes(&error)),
+            _ => Self::later(with_causes(&error)),
+        }
+    }
+}
+
+impl Postgres {
+    pub fn new(sink: &Sink, database: &Database) -> Result<Self, String> {
+        Ok(Self { dialer: Dialer::new(sink, database)?, schema: database.schema.clone(), connection: None })
+    }
+
+    pub async fn store(
+        &mut self,
+        cluster: &str,
+        records: &[Record],
+        from: &Position,
+        to: &Position,
+    ) -> Result<(), NotTaken> {
+        let stored = async {
+            // It is kept only if all goes well.
+            let mut connection = match self.connection.take() {
+                Some(connection) => connection,
+                None => {
+                    let mut connection = self.dialer.connect().await.map_err(NotTaken::later)?;
+                    let transaction = connection.client.transaction().await?;
+                    self.prepare(&transaction, cluster).await?;
+                    transaction.commit().await?;
+                    connection
+                }
+            };
+            let transaction = connection.client.transaction().await?;
+            let row = transaction.query_one("SELECT position::text FROM sink FOR UPDATE", &[]).await?;
+            let there: Position = serde_json::from_str(row.try_get(0)?).map_err(|error| {
+                NotTaken::later(format!("the position in table sink cannot be read: {error}"))
+            })?;
+            if there != *from && there != *to {
+                return Err(NotTaken::Elsewhere(there));
+            }
+            tables::insert(&transaction, records).await?;
+            if there != *to {
+                transaction.execute("UPDATE sink SET position = $1::text::jsonb", &[&json(to)]).await?;
+            }
+            transaction.commit().await?;
+            self.connection = Some(connection);
+            Ok(())
+        };
+        match Box::pin(timeout(PATIENCE, stored)).await.unwrap_or_else(|_| Err(silent())) {
+            Err(NotTaken::Refused(why)) if records.is_empty() => Err(NotTaken::later(why)),
+            stored => stored,
+        }
+    }
+
+    /// Does what a run would do first, and takes it back.
+    pub async fn check(&self, cluster: &str) -> Result<String, String> {
+        let checked = async {
+            let mut connection = self.dialer.connect().await.map_err(NotTaken::later)?;
+            let transaction = connection.client.transaction().await?;
+            let were_there = self.prepare(&transaction, cluster).await?;
+            let ask =
+                "SELECT current_setting('server_version'), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+            let row = transaction.query_one(ask, &[]).await?;
+            transaction.rollback().await?;
+            let version: String = row.try_get(0)?;
+            let way = if row.try_get(1)? { "encrypted" } else { "not encrypted" };
+            let tables = if were_there { "its tables are there" } else { "a run will make its tables" };
+            Ok(format!("PostgreSQL {version}, {way}; {tables}"))
+        };
+        Box::pin(timeout(PATIENCE, checked)).await.unwrap_or_else(|_| Err(silent())).map_err(|error| {
+            match error {
+                NotTaken::Later { why, .. } | NotTaken::Refused(why) => why,
+                NotTaken::Elsewhere(_) => "it is at another position".to_owned(),
+            }
+        })
+    }
+
+    /// Makes the tables what this release needs. Whether there were any.
+    async fn prepare(&self, transaction: &Transaction<'_>, cluster: &str) -> Result<bool, NotTaken> {
+        let schema = &self.schema;
+        transaction
+            .execute("SELECT pg_advisory_xact_lock(hashtext($1))", &[&format!("meridian sink {schema}")])
+            .await?;
+        let version = match tables::found(transaction).await? {
+            None => 0,
+            Some((own, _)) if own != cluster => {
+                return Err(NotTaken::later(format!(
+                    "schema {schema} is of cluster {own}, and this is cluster {cluster}; give each a schema of its own"
+                )));
+            }
+            Some((_, version)) if version > tables::VERSION => {
+                return Err(NotTaken::later(format!(
+                    "a newer release has changed the tables of schema {schema}; run that one"
+                )));
+            }
+            Some((_, version)) => version,
+        };
+        if version < tables::VERSION {
+            tables::upgrade(transaction, schema, version, cluster, &json(&Position::default())).await?;
+        }
+        Ok(version > 0)
+    }
+}
+
+fn json(position: &Position) -> String {
+    serde_json::json!(position).to_string()
+}
+
+fn silent() -> NotTaken {
+    NotTaken::later(format!("the database has not answered within {} s", PATIENCE.as_secs()))
+}

@@ -1,0 +1,63 @@
+//! The other end of a sink, of whichever kind.
+
+use meridian_types::Timestamp;
+
+use crate::config::{Sink, To};
+use crate::http::Service;
+use crate::position::Position;
+use crate::postgres::Postgres;
+use crate::record::Record;
+use crate::verdict::{Fit, NotTaken};
+
+pub(crate) enum Receiver {
+    Http(Box<Service>),
+    Postgres(Box<Postgres>),
+}
+
+impl Receiver {
+    /// Reads its files, and connects to nothing yet.
+    pub fn new(sink: &Sink) -> Result<Self, String> {
+        Ok(match &sink.to {
+            To::Http(url, shape) => Self::Http(Box::new(Service::new(sink, url, shape)?)),
+            To::Postgres(database) => Self::Postgres(Box::new(Postgres::new(sink, database)?)),
+        })
+    }
+
+    /// How many records it takes at once.
+    pub fn batch(&self) -> usize {
+        match self {
+            Self::Http(service) => service.batch(),
+            Self::Postgres(_) => 1000,
+        }
+    }
+
+    pub fn fit(&self, record: &Record, now: Timestamp) -> Fit {
+        match self {
+            Self::Http(service) => service.fit(record, now),
+            Self::Postgres(_) => Fit::Yes,
+        }
+    }
+
+    /// Hands over records, perhaps none, which bring the sink from one position to another.
+    pub async fn send(
+        &mut self,
+        cluster: &str,
+        records: &[Record],
+        from: &Position,
+        to: &Position,
+    ) -> Result<(), NotTaken> {
+        match self {
+            Self::Http(_) if records.is_empty() => Ok(()),
+            Self::Http(service) => Box::pin(service.send(cluster, records)).await,
+            Self::Postgres(postgres) => Box::pin(postgres.store(cluster, records, from, to)).await,
+        }
+    }
+
+    /// Tries the connection and the secret, and sends no usage. Says what it found.
+    pub async fn check(&mut self, cluster: &str) -> Result<String, String> {
+        match self {
+            Self::Http(service) => Box::pin(service.check(cluster)).await,
+            Self::Postgres(postgres) => Box::pin(postgres.check(cluster)).await,
+        }
+    }
+}

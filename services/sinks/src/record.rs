@@ -1,0 +1,222 @@
+//! What is carried: entries as the books tell them, by ids, and the records that they become with the names of the facts. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use meridian_ledger::{Booked, Facts};
+use meridian_rating::{Day, Meter};
+use meridian_types::{RegionId, TenantId, Timestamp};
+use meridian_wire::v1;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// A sealed window's usage, or an adjustment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Used {
+    pub id: String,
+    pub region: RegionId,
+    pub tenant: TenantId,
+    #[serde(with = "as_text")]
+    pub meter: Meter,
+    pub from: Timestamp,
+    /// Of a window.
+    pub until: Option<Timestamp>,
+    #[serde(with = "as_text")]
+    pub quantity: i128,
+    /// Of an adjustment.
+    pub reason: Option<String>,
+}
+
+impl Used {
+    pub fn of(booked: Booked) -> Option<Self> {
+        match booked {
+            Booked::Sealed(sealed) => Some(Self {
+                id: sealed.id(),
+                region: sealed.region,
+                tenant: sealed.tenant,
+                meter: sealed.meter,
+                from: sealed.from,
+                until: Some(sealed.until),
+                quantity: i128::try_from(sealed.counted).unwrap_or(i128::MAX),
+                reason: None,
+            }),
+            Booked::Adjusted(adjusted) => Some(Self {
+                id: adjusted.id(),
+                region: adjusted.frame.origin.region,
+                tenant: adjusted.tenant,
+                meter: adjusted.meter,
+                from: adjusted.window,
+                until: None,
+                quantity: adjusted.counted,
+                reason: Some(adjusted.reason.to_string()),
+            }),
+            Booked::Added(_) | Booked::Invoice(_) => None,
+        }
+    }
+}
+
+/// What a record is made of. What is set aside is kept so, and gets its names anew when it is tried again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Entry {
+    Used(Used),
+    /// By its number.
+    Invoice(String),
+}
+
+/// What is sent.
+#[derive(Clone, Debug)]
+pub(crate) struct Record {
+    /// Unlike that of any other record, of other clusters too.
+    pub id: String,
+    pub body: Body,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Body {
+    Usage(Usage),
+    Invoice(Arc<v1::Invoice>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Usage {
+    pub used: Used,
+    pub region: String,
+    pub tenant: String,
+    /// Who has the tenant on that day, as it is now: a label that names its customer may be given after the usage.
+    pub organisation: Option<Arc<v1::Organisation>>,
+    /// The tenant's, over its organisation's.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Record {
+    /// None: the facts do not name all of it yet.
+    pub fn of(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
+        let (id, body) = match entry {
+            Entry::Used(used) => (&used.id, Body::Usage(Usage::of(used, facts)?)),
+            Entry::Invoice(number) => (number, Body::Invoice(facts.invoice(number)?.clone())),
+        };
+        // Standard Webhooks joins what it signs by full stops, so an id has none.
+        let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");
+        Some(Self { id, body })
+    }
+
+    pub fn entry(&self) -> Entry {
+        match &self.body {
+            Body::Usage(usage) => Entry::Used(usage.used.clone()),
+            Body::Invoice(invoice) => Entry::Invoice(invoice.number.clone()),
+        }
+    }
+
+    pub fn usage(&self) -> Option<&Usage> {
+        match &self.body {
+            Body::Usage(usage) => Some(usage),
+            Body::Invoice(_) => None,
+        }
+    }
+
+    /// When its window begins, or when it was sealed.
+    pub fn time(&self) -> Timestamp {
+        match &self.body {
+            Body::Usage(usage) => usage.used.from,
+            Body::Invoice(invoice) => Timestamp(invoice.sealed_at_ms),
+        }
+    }
+
+    /// All that it says. Quantities and amounts are text: JSON's numbers are floats to most readers.
+    pub fn data(&self) -> Value {
+        match &self.body {
+            Body::Usage(usage) => usage.data(),
+            Body::Invoice(invoice) => invoice_data(invoice),
+        }
+    }
+}
+
+impl Usage {
+    fn of(used: &Used, facts: &Facts) -> Option<Self> {
+        let (region, tenant) = (facts.region_name(used.region)?, facts.tenant_name(used.tenant)?);
+        let history = facts.owner(used.tenant, Day::of(used.from)).and_then(|id| facts.organisation(id));
+        let mut labels = BTreeMap::from([("project".to_owned(), tenant.to_owned())]);
+        let mut versions = history.into_iter().flat_map(|history| history.versions().iter().rev());
+        let last_with_it = versions.find_map(|(_, organisation)| {
+            Some((organisation, organisation.tenants.iter().find(|its| its.id == used.tenant.0)?))
+        });
+        if let Some((organisation, its)) = last_with_it {
+            labels.extend(organisation.labels.clone());
+            labels.extend(its.labels.clone());
+        }
+        let organisation = history.map(|history| history.newest().clone());
+        Some(Self {
+            used: used.clone(),
+            region: region.to_owned(),
+            tenant: tenant.to_owned(),
+            organisation,
+            labels,
+        })
+    }
+
+    fn data(&self) -> Value {
+        let (used, organisation) = (&self.used, self.organisation.as_ref());
+        let mut data = json!({
+            "organisation": organisation.map(|it| &it.name), "organisation_id": organisation.map(|it| it.id),
+            "tenant": self.tenant, "tenant_id": used.tenant, "region": self.region, "labels": self.labels,
+            "meter": used.meter.as_str(), "unit": used.meter.unit(), "quantity": used.quantity.to_string(),
+            "window_start": rfc3339(used.from),
+        });
+        if let Some(until) = used.until {
+            data["window_end"] = rfc3339(until).into();
+        }
+        if let Some(reason) = &used.reason {
+            data["reason"] = reason.as_str().into();
+        }
+        data
+    }
+}
+
+fn invoice_data(invoice: &v1::Invoice) -> Value {
+    let kind = |name: &str| name.trim_start_matches("KIND_").to_lowercase();
+    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let lines = invoice.lines.iter().map(|line| {
+        let shares = line.shares.iter().map(|share| {
+            json!({ "tenant_id": share.tenant_id, "counted": given(&share.counted), "amount": share.amount })
+        });
+        json!({
+            "number": line.number, "kind": kind(line.kind().as_str_name()), "description": line.description,
+            "meter": given(&line.meter), "region": given(&line.region), "first_day": given(&line.first_day),
+            "last_day": given(&line.last_day), "quantity": given(&line.quantity), "unit": given(&line.unit),
+            "counted": given(&line.counted), "amount": line.amount, "shares": shares.collect::<Value>(),
+        })
+    });
+    let tenants = invoice.tenants.iter().map(|tenant| {
+        json!({ "id": tenant.id, "name": tenant.name, "labels": tenant.labels, "amount": tenant.amount })
+    });
+    json!({
+        "number": invoice.number, "kind": kind(invoice.kind().as_str_name()), "organisation": invoice.organisation,
+        "organisation_id": invoice.organisation_id, "display_name": invoice.display_name, "month": invoice.month,
+        "currency": invoice.currency, "total": invoice.total, "rate_card": invoice.rate_card,
+        "rate_card_version": invoice.rate_card_version, "sealed_at": rfc3339(Timestamp(invoice.sealed_at_ms)),
+        "early": invoice.early, "corrects": given(&invoice.corrects), "reason": given(&invoice.reason),
+        "digest": invoice.digest, "lines": lines.collect::<Value>(), "tenants": tenants.collect::<Value>(),
+    })
+}
+
+pub(crate) fn rfc3339(time: Timestamp) -> String {
+    let time = i64::try_from(time.0).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or(jiff::Timestamp::MAX).to_string()
+}
+
+/// Keeps a value as people write it.
+mod as_text {
+    use std::fmt::Display;
+    use std::str::FromStr;
+
+    use serde::{Deserialize as _, Deserializer, Serializer, de};
+
+    pub fn serialize<S: Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(value)
+    }
+
+    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+        String::deserialize(from)?.parse().map_err(de::Error::custom)
+    }
+}

@@ -1,0 +1,96 @@
+//! What a sink has refused for good: a file beside the state, a line of JSON for each record. Every run tries them again first.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::SinkError;
+use crate::record::Entry;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Refusal {
+    pub id: String,
+    pub why: String,
+    pub entry: Entry,
+}
+
+pub(crate) struct Refused {
+    pub path: PathBuf,
+}
+
+impl Refused {
+    pub fn of(state: &Path, sink: &str) -> Self {
+        Self { path: state.with_added_extension(format!("{sink}.refused")) }
+    }
+
+    /// Where those go that are refused once more, until all were tried.
+    pub fn anew(&self) -> Result<Self, SinkError> {
+        let anew = Self { path: self.path.with_added_extension("anew") };
+        anew.remove().map_err(|error| anew.failed(&error))?;
+        Ok(anew)
+    }
+
+    pub fn replace_by(&self, anew: &Self) -> Result<(), SinkError> {
+        match fs::rename(&anew.path, &self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => self.remove(),
+            renamed => renamed,
+        }
+        .map_err(|error| self.failed(&error))
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        fs::remove_file(&self.path)
+            .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    }
+
+    /// They are on the disk when this returns.
+    pub fn add(&self, refusals: &[Refusal]) -> Result<(), SinkError> {
+        if refusals.is_empty() { Ok(()) } else { self.append(refusals).map_err(|error| self.failed(&error)) }
+    }
+
+    fn append(&self, refusals: &[Refusal]) -> io::Result<()> {
+        if !self.path.try_exists()? {
+            meridian_files::replace(&self.path, b"", meridian_files::Readers::Owner)?;
+        }
+        let mut file = OpenOptions::new().read(true).append(true).open(&self.path)?;
+        let (mut lines, mut last) = (Vec::new(), *b"\n");
+        if file.metadata()?.len() > 0 {
+            file.seek(SeekFrom::End(-1))?;
+            file.read_exact(&mut last)?;
+        }
+        // A crash has left half a line.
+        if last != *b"\n" {
+            lines.push(b'\n');
+        }
+        for refusal in refusals {
+            serde_json::to_writer(&mut lines, refusal)?;
+            lines.push(b'\n');
+        }
+        file.write_all(&lines)?;
+        file.sync_all()
+    }
+
+    /// One by one: there may be millions. Half a line is left out, as the position had not passed its record.
+    pub fn read(&self) -> Result<impl Iterator<Item = Result<Refusal, SinkError>> + use<>, SinkError> {
+        let file = match File::open(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            file => Some(file.map_err(|error| self.failed(&error))?),
+        };
+        let path = self.path.clone();
+        let lines = file.into_iter().flat_map(|file| BufReader::new(file).split(b'\n'));
+        Ok(lines.filter_map(move |line| match line.map(|line| serde_json::from_slice(&line)) {
+            Ok(Ok(refusal)) => Some(Ok(refusal)),
+            Ok(Err(error)) if error.is_eof() => None,
+            Ok(Err(error)) => {
+                Some(Err(SinkError::Input(format!("{}: mend or delete a line: {error}", path.display()))))
+            }
+            Err(error) => Some(Err(SinkError::file(&path, &error))),
+        }))
+    }
+
+    fn failed(&self, error: &io::Error) -> SinkError {
+        SinkError::file(&self.path, error)
+    }
+}

@@ -1,0 +1,137 @@
+//! The state file: each sink's position, and how it fares. Written whole, by one run at a time.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use meridian_files::Readers;
+use meridian_types::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::config::Config;
+use crate::error::SinkError;
+use crate::position::Position;
+
+const VERSION: u32 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct State {
+    version: u32,
+    cluster: Option<String>,
+    /// Also those that the configuration names no more: they may come back.
+    pub sinks: BTreeMap<String, SinkState>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SinkState {
+    kind: String,
+    pub position: Position,
+    pub sent: u64,
+    pub passed_over: u64,
+    /// All that the regions have used before this is through.
+    pub through: Timestamp,
+    pub trouble: Option<Trouble>,
+}
+
+/// Why a sink does not get on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trouble {
+    /// Since when.
+    pub since: Timestamp,
+    /// What the last try came to. It may have a receiver's words.
+    pub why: String,
+}
+
+impl State {
+    pub fn read(config: &Config) -> Result<Self, SinkError> {
+        let path = &config.state;
+        let bad = |why: String| SinkError::Input(format!("{}: {why}", path.display()));
+        let mut state = match std::fs::read(path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
+                bad(format!("it is no state file of this release ({error}); put a copy back: without one all is sent again"))
+            })?,
+            Err(error) if error.kind() == ErrorKind::NotFound => Self { version: VERSION, ..Self::default() },
+            Err(error) => return Err(SinkError::file(path, &error)),
+        };
+        if state.version != VERSION {
+            return Err(bad("a newer release has written it; run that one".to_owned()));
+        }
+        for sink in &config.sinks {
+            let new = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
+            let kind = &state.sinks.entry(sink.name.clone()).or_insert(new).kind;
+            if *kind != sink.kind {
+                return Err(bad(format!(
+                    "sink {} was of kind {kind}; give the new one another name",
+                    sink.name
+                )));
+            }
+        }
+        Ok(state)
+    }
+
+    /// Positions mean nothing in another cluster's stream.
+    pub fn check_cluster(&self, path: &Path, cluster: &str) -> Result<(), SinkError> {
+        match &self.cluster {
+            Some(own) if own != cluster => Err(SinkError::Input(format!(
+                "{} is of cluster {own}, and this is cluster {cluster}; name that one's nodes, or another state file",
+                path.display()
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The state of a run, which all its sinks share.
+pub(crate) struct StateFile {
+    path: PathBuf,
+    state: RefCell<State>,
+    /// A file of its own: the state's is replaced all the time.
+    _lock: File,
+}
+
+impl StateFile {
+    pub fn open(config: &Config) -> Result<Self, SinkError> {
+        let path = config.state.with_added_extension("lock");
+        let failed = |error| SinkError::file(&path, &error);
+        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
+        lock.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => SinkError::Input(format!(
+                "another `meridian sink run` has {}; end that one first",
+                config.state.display()
+            )),
+            TryLockError::Error(error) => failed(error),
+        })?;
+        Ok(Self { path: config.state.clone(), state: RefCell::new(State::read(config)?), _lock: lock })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn claim(&self, cluster: &str) -> Result<(), SinkError> {
+        self.state.borrow().check_cluster(&self.path, cluster)?;
+        self.write(|state| state.cluster = Some(cluster.to_owned()))
+    }
+
+    pub fn position(&self, sink: &str) -> Position {
+        self.state.borrow().sinks.get(sink).map(|sink| sink.position.clone()).unwrap_or_default()
+    }
+
+    pub fn change(&self, sink: &str, change: impl FnOnce(&mut SinkState)) -> Result<(), SinkError> {
+        self.write(|state| change(state.sinks.entry(sink.to_owned()).or_default()))
+    }
+
+    fn write(&self, change: impl FnOnce(&mut State)) -> Result<(), SinkError> {
+        let mut state = self.state.borrow().clone();
+        change(&mut state);
+        if state != *self.state.borrow() {
+            let bytes = serde_json::to_vec_pretty(&state).map_err(std::io::Error::from);
+            let written = bytes.and_then(|bytes| meridian_files::replace(&self.path, &bytes, Readers::Owner));
+            written.map_err(|error| SinkError::file(&self.path, &error))?;
+            self.state.replace(state);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! A real PostgreSQL on loopback, of the programs that infra/postgres/fetch.sh has brought. Ended when dropped.
+
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use meridian_tls::{Authority, Subject, Validity};
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio_postgres::{NoTls, SimpleQueryMessage};
+
+use crate::rig::KEY;
+
+/// It refuses to run as root.
+const NOBODY: u32 = 65534;
+
+pub struct Database {
+    folder: TempDir,
+    programs: PathBuf,
+    is_root: bool,
+    pub port: u16,
+    /// The certificate of the CA that has signed its own, which is for 127.0.0.1.
+    pub ca: String,
+}
+
+impl Database {
+    pub fn start(test: &str) -> Option<Self> {
+        let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
+        let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home);
+        let Some(programs) = build.and_then(|build| build.join("postgres/bin").canonicalize().ok()) else {
+            writeln!(
+                std::io::stderr(),
+                "SKIPPED: {test}: there is no PostgreSQL: run infra/postgres/fetch.sh"
+            )
+            .ok();
+            return None;
+        };
+        let folder = TempDir::new_in("/tmp").unwrap();
+        let validity = Validity::lasting(Duration::from_secs(3600));
+        let authority = Authority::new("db.test", validity).unwrap();
+        let issued = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
+        let key = issued.write(folder.path(), "db").unwrap().key.unwrap();
+        std::fs::write(folder.path().join("password"), KEY).unwrap();
+        let is_root = key.metadata().unwrap().uid() == 0;
+        let mut database = Self { folder, programs, is_root, port: 0, ca: authority.issued().certificate };
+        if is_root {
+            for file in ["", "db.crt", "db.key", "password"] {
+                chown(database.folder.path().join(file), Some(NOBODY), Some(NOBODY)).unwrap();
+            }
+        }
+        database.run(
+            "initdb",
+            "-D data -U sink -A scram-sha-256 --pwfile password -E UTF8 --no-locale --no-sync",
+        );
+        // Below the ports that the system gives to connections, of which one could take it during a restart.
+        let first = 20_000 + (database.folder.path().metadata().unwrap().ino() % 1000) as u16 * 10;
+        database.port =
+            (first..32_000).find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
+        database.up(true);
+        Some(database)
+    }
+
+    fn command(&self, program: &str, line: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command.args(line.split(' ')).current_dir(self.folder.path()).env_clear().stdin(Stdio::null());
+        if self.is_root {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+
+    fn run(&self, program: &str, line: &str) {
+        let output = self.command(program, line).output().unwrap();
+        let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+        assert!(
+            output.status.success(),
+            "{program} {line}: {}{log}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+
+    pub fn up(&self, ssl: bool) {
+        let settings = format!(
+            "listen_addresses = '127.0.0.1'\nport = {}\nunix_socket_directories = ''\nfsync = off\nshared_buffers = 16MB\n\
+             ssl = {ssl}\nssl_cert_file = '../db.crt'\nssl_key_file = '../db.key'\n",
+            self.port
+        );
+        std::fs::write(self.folder.path().join("data/postgresql.conf"), settings).unwrap();
+        self.run("pg_ctl", "start -w -D data -l log");
+    }
+
+    /// As a crash does it.
+    pub fn down(&self) {
+        self.run("pg_ctl", "stop -w -D data -m immediate");
+    }
+
+    /// Rows with `;` between them, and columns with `|`.
+    pub async fn ask(&self, sql: &str) -> String {
+        let tcp = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
+        let mut settings = tokio_postgres::Config::new();
+        settings.user("sink").password(KEY).dbname("postgres").options("-c search_path=meridian");
+        let (client, connection) = settings.connect_raw(tcp, NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let row = |message| match message {
+            SimpleQueryMessage::Row(row) => {
+                Some((0..row.len()).map(|at| row.get(at).unwrap_or("")).collect::<Vec<_>>().join("|"))
+            }
+            _ => None,
+        };
+        client.simple_query(sql).await.unwrap().into_iter().filter_map(row).collect::<Vec<_>>().join(";")
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        let _ = self.command("pg_ctl", "stop -w -D data -m immediate").output();
+    }
+}

@@ -1,0 +1,246 @@
+//! Receivers on loopback, written from what their makers publish. They refuse what the real ones are known to refuse.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use axum::extract::Query;
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::{HeaderMap, StatusCode, Uri};
+use meridian_types::{Clock as _, SystemClock};
+use serde_json::{Value, json};
+
+use crate::rig::{KEY, SIGNING};
+
+#[derive(Default)]
+pub struct Inside {
+    /// What it has taken, by id.
+    pub taken: BTreeMap<String, Value>,
+    /// How often it was sent what it had.
+    pub doubles: usize,
+    pub requests: usize,
+    /// It is down once it has so many.
+    pub down_at: Option<usize>,
+    /// The next answers, with their Retry-After.
+    pub next: VecDeque<(u16, String)>,
+    /// It takes the next request, and its answer is lost.
+    pub loses_answer: bool,
+    /// It refuses events that have this.
+    pub dislikes: Option<&'static str>,
+}
+
+pub struct StandIn {
+    pub address: SocketAddr,
+    pub url: String,
+    inside: Arc<Mutex<Inside>>,
+}
+
+pub struct Asked {
+    path: String,
+    headers: HeaderMap,
+    body: String,
+}
+
+type Answer = (u16, Value);
+
+impl StandIn {
+    pub async fn start(serve: fn(&mut Inside, &Asked) -> Answer) -> Self {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, inside) = (listener.local_addr().unwrap(), Arc::<Mutex<Inside>>::default());
+        let shared = inside.clone();
+        let handle = move |uri: Uri, headers: HeaderMap, body: String| {
+            let asked = Asked { path: uri.path().to_owned(), headers, body };
+            std::future::ready(shared.lock().unwrap().answer(serve, &asked))
+        };
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
+        Self { address, url: format!("http://{address}"), inside }
+    }
+
+    pub fn inside(&self) -> MutexGuard<'_, Inside> {
+        self.inside.lock().unwrap()
+    }
+
+    pub fn count(&self) -> usize {
+        self.inside().taken.len()
+    }
+
+    /// Of the numbers, as text, that events have at this place.
+    pub fn sum(&self, pointer: &str) -> i128 {
+        let number = |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
+        self.inside().taken.values().filter_map(number).sum()
+    }
+}
+
+impl Inside {
+    fn answer(&mut self, serve: fn(&mut Self, &Asked) -> Answer, asked: &Asked) -> Response {
+        let status = |code| StatusCode::from_u16(code).unwrap();
+        self.requests += 1;
+        if let Some((code, after)) = self.next.pop_front() {
+            return (status(code), [("retry-after", after)]).into_response();
+        }
+        if self.down_at.is_some_and(|count| self.taken.len() >= count) {
+            return status(503).into_response();
+        }
+        let (code, body) = serve(self, asked);
+        let code = if std::mem::take(&mut self.loses_answer) { 504 } else { code };
+        (status(code), body.to_string()).into_response()
+    }
+
+    fn take(&mut self, id: &Value, event: &Value) {
+        let id = id.as_str().unwrap();
+        self.doubles += usize::from(self.taken.contains_key(id));
+        self.taken.entry(id.to_owned()).or_insert_with(|| event.clone());
+    }
+}
+
+impl Asked {
+    fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    fn media_type(&self) -> &str {
+        self.header("content-type").split(';').next().unwrap()
+    }
+
+    fn stranger(&self) -> Option<Answer> {
+        let shown = self.header("authorization");
+        (shown != format!("Bearer {KEY}"))
+            .then(|| (401, json!({ "error": format!("Invalid API Key: {shown}") })))
+    }
+
+    /// None: they are not what their media type says, or lack what CloudEvents 1.0 requires.
+    fn cloud_events(&self) -> Option<Vec<Value>> {
+        let events = match (self.media_type(), serde_json::from_str(&self.body).ok()?) {
+            ("application/cloudevents+json", one @ Value::Object(_)) => vec![one],
+            ("application/cloudevents-batch+json", Value::Array(all)) => all,
+            _ => return None,
+        };
+        let is_good = |event: &Value| {
+            event["specversion"] == "1.0"
+                && ["id", "source", "type", "subject"].iter().all(|key| is_text(&event[key]))
+                && event["time"].as_str().is_some_and(|time| time.parse::<jiff::Timestamp>().is_ok())
+        };
+        events.iter().all(is_good).then_some(events)
+    }
+}
+
+fn is_text(value: &Value) -> bool {
+    value.as_str().is_some_and(|text| !text.is_empty())
+}
+
+/// HMAC-SHA256 by RFC 2104, and not by the library that the sink signs with.
+fn signature(key: &[u8], message: &str) -> String {
+    let padded = |pad: u8| (0..64).map(|at| key.get(at).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
+    let inner = digest(&SHA256, &[&padded(0x36), message.as_bytes()].concat());
+    format!("v1,{}", STANDARD.encode(digest(&SHA256, &[&padded(0x5c), inner.as_ref()].concat())))
+}
+
+#[test]
+fn the_stand_in_signs_as_pythons_hmac_does() {
+    assert_eq!(signature(&SIGNING, "id.1.{}"), "v1,eqEradDQyJwjzx3o0+GZJuXoqg0ilMf1FVbgDmFiik4=");
+}
+
+pub fn webhook(inside: &mut Inside, asked: &Asked) -> Answer {
+    let [id, time, signatures] =
+        ["webhook-id", "webhook-timestamp", "webhook-signature"].map(|name| asked.header(name));
+    let expected = signature(&SIGNING, &format!("{id}.{time}.{}", asked.body));
+    let is_fresh = time.parse::<u64>().is_ok_and(|time| time.abs_diff(SystemClock.now().0 / 1000) < 300);
+    if id.contains('.') || !is_fresh || !signatures.split(' ').any(|signature| signature == expected) {
+        return (401, json!("no signature fits"));
+    }
+    match asked.cloud_events() {
+        Some(_) if inside.dislikes.is_some_and(|word| asked.body.contains(word)) => {
+            (422, json!("not that one"))
+        }
+        Some(events) => {
+            events.iter().for_each(|event| inside.take(&event["id"], event));
+            (200, Value::Null)
+        }
+        None => (400, json!("no CloudEvents")),
+    }
+}
+
+pub fn stripe(inside: &mut Inside, asked: &Asked) -> Answer {
+    let refuse =
+        |message: &str| (400, json!({ "error": { "type": "invalid_request_error", "message": message } }));
+    if let Some(answer) = asked.stranger() {
+        return answer;
+    }
+    match (asked.path.as_str(), asked.media_type()) {
+        ("/v1/billing/meters", _) => return (200, json!({ "data": [{ "event_name": "meridian_egress" }] })),
+        ("/v1/billing/meter_events", "application/x-www-form-urlencoded") => {}
+        _ => return (404, Value::Null),
+    }
+    let Query(form) =
+        Query::<BTreeMap<String, String>>::try_from_uri(&format!("/?{}", asked.body).parse().unwrap())
+            .unwrap();
+    let known = ["event_name", "identifier", "payload[stripe_customer_id]", "payload[value]", "timestamp"];
+    if !form.keys().eq(known) || form["event_name"].len() > 100 || form["identifier"].len() > 100 {
+        return refuse("A parameter is unknown, missing or too long.");
+    }
+    if !form["payload[value]"].parse::<i64>().is_ok_and(|value| value.abs() < 10_i64.pow(15)) {
+        return refuse("The value must be a whole number of at most 15 digits.");
+    }
+    let now = SystemClock.now().0 / 1000;
+    if !form["timestamp"].parse().is_ok_and(|time: u64| (now - 35 * 86_400..now + 300).contains(&time)) {
+        return refuse("The timestamp must be within the past 35 days.");
+    }
+    if inside.taken.contains_key(&form["identifier"]) {
+        inside.doubles += 1;
+        return refuse(&format!("An event already exists with identifier {}.", form["identifier"]));
+    }
+    let event = json!(form);
+    inside.take(&event["identifier"], &event);
+    (200, json!({ "object": "billing.meter_event" }))
+}
+
+pub fn lago(inside: &mut Inside, asked: &Asked) -> Answer {
+    let refuse = |details: Value| {
+        (422, json!({ "status": 422, "code": "validation_errors", "error_details": details }))
+    };
+    if let Some(answer) = asked.stranger() {
+        return answer;
+    }
+    match (asked.path.as_str(), asked.media_type()) {
+        ("/api/v1/billable_metrics", _) => {
+            return (200, json!({ "billable_metrics": [{ "code": "meridian_egress" }] }));
+        }
+        ("/api/v1/events/batch", "application/json") => {}
+        _ => return (404, Value::Null),
+    }
+    let body: Value = serde_json::from_str(&asked.body).unwrap();
+    let events = body["events"].as_array().unwrap();
+    if !(1..=100).contains(&events.len()) {
+        return refuse(json!({ "events": ["too_many_events"] }));
+    }
+    for (at, event) in events.iter().enumerate() {
+        let is_whole =
+            ["transaction_id", "external_subscription_id", "code"].iter().all(|key| is_text(&event[key]));
+        if !is_whole || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
+            return refuse(json!({ at.to_string(): { "timestamp": ["invalid_format"] } }));
+        }
+        // None of the batch is kept then.
+        if inside.taken.contains_key(event["transaction_id"].as_str().unwrap()) {
+            inside.doubles += 1;
+            return refuse(json!({ at.to_string(): { "transaction_id": ["value_already_exist"] } }));
+        }
+    }
+    events.iter().for_each(|event| inside.take(&event["transaction_id"], event));
+    (200, body)
+}
+
+pub fn openmeter(inside: &mut Inside, asked: &Asked) -> Answer {
+    match (asked.stranger(), asked.path.as_str(), asked.cloud_events()) {
+        (Some(answer), ..) => answer,
+        (None, "/api/v1/meters", _) => (200, json!([{ "slug": "egress", "eventType": "meridian_egress" }])),
+        (None, "/api/v1/events", Some(events)) => {
+            events.iter().for_each(|event| inside.take(&event["id"], event));
+            (204, Value::Null)
+        }
+        (None, "/api/v1/events", None) => (400, json!({ "title": "Bad Request" })),
+        _ => (404, Value::Null),
+    }
+}

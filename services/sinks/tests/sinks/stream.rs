@@ -1,0 +1,191 @@
+//! The stream system/usage in memory: regions us and eu, tenants shop and lab of organisation acme, and tenant stray of none.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use meridian_sinks::{Held, SinkError, Source};
+use meridian_types::{Clock as _, Incarnation, Offset, Origin, RegionId, StreamId, SystemClock};
+use meridian_wire::v1::billing_fact::Fact;
+use meridian_wire::v1::usage_frame::Frame;
+use meridian_wire::{Message as _, v1};
+
+pub const US: Origin = Origin::first(RegionId(1));
+pub const EU: Origin = Origin::first(RegionId(2));
+pub const US_RESTORED: Origin = Origin { incarnation: Incarnation(2), ..US };
+pub const SHOP: u32 = 11;
+pub const LAB: u32 = 12;
+pub const STRAY: u32 = 13;
+pub const CLUSTER: &str = "5f0c1d2e-0000-4000-8000-000000000001";
+pub const DAY: u64 = 86_400_000;
+pub const WINDOW: u64 = 60_000;
+/// What would be SQL, markup or the end of a text, if it were not kept as text.
+pub const ODD_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
+
+pub struct Stream {
+    pub cluster: String,
+    /// When window 0 begins.
+    pub start: u64,
+    pub lanes: RefCell<BTreeMap<Origin, Vec<Bytes>>>,
+    /// How many frames were read.
+    pub read: Cell<usize>,
+    pub is_away: Cell<bool>,
+    facts: Cell<u64>,
+    reports: RefCell<BTreeMap<Origin, u64>>,
+}
+
+impl Stream {
+    pub fn new() -> Self {
+        Self::begun_days_ago(1)
+    }
+
+    pub fn begun_days_ago(days: u64) -> Self {
+        let stream = Self {
+            cluster: CLUSTER.to_owned(),
+            start: (SystemClock.now().0 / DAY - days) * DAY,
+            lanes: RefCell::default(),
+            read: Cell::default(),
+            is_away: Cell::default(),
+            facts: Cell::default(),
+            reports: RefCell::default(),
+        };
+        stream.fact(Fact::Metering(v1::Metering { since_ms: stream.start, window_ms: WINDOW }));
+        for (id, name) in [(1, "us"), (2, "eu")] {
+            stream.fact(Fact::Region(v1::RegionFact { id, name: name.into() }));
+        }
+        for (id, name) in [(SHOP, "shop"), (LAB, "lab"), (STRAY, "stray")] {
+            stream.tenant(id, name);
+        }
+        stream.acme(&[
+            ("stripe-customer", "cus_a&b=c d"),
+            ("lago-subscription", "sub_acme"),
+            ("team", "all"),
+        ]);
+        [US, EU].into_iter().for_each(|origin| stream.seal(origin, 0));
+        stream
+    }
+
+    fn push(&self, origin: Origin, frame: Frame) {
+        let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
+        self.lanes.borrow_mut().entry(origin).or_default().push(value.into());
+    }
+
+    /// In eu's lane, which is read after that of us.
+    fn fact(&self, fact: Fact) {
+        self.facts.set(self.facts.get() + 1);
+        let fact = v1::BillingFact { number: self.facts.get(), at_ms: self.start, fact: Some(fact) };
+        self.push(EU, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
+    }
+
+    pub fn tenant(&self, id: u32, name: &str) {
+        self.fact(Fact::Tenant(v1::TenantFact { id, name: name.into(), deleted: false }));
+    }
+
+    pub fn acme(&self, labels: &[(&str, &str)]) {
+        let map = |all: &[(&str, &str)]| all.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+        let tenants = vec![
+            v1::OrganisationTenant { name: "shop".into(), id: SHOP, labels: map(&[("team", "web")]) },
+            v1::OrganisationTenant { name: "lab".into(), id: LAB, labels: map(&[]) },
+        ];
+        let acme = v1::Organisation {
+            name: "acme".into(),
+            id: 1,
+            labels: map(labels),
+            tenants,
+            ..Default::default()
+        };
+        self.fact(Fact::Organisation(acme));
+    }
+
+    /// A gateway reports that tenants have read so many bytes in a window.
+    pub fn egress(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
+        let number = *self.reports.borrow_mut().entry(origin).and_modify(|number| *number += 1).or_insert(1);
+        let row = |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
+        let window_ms = self.start + window * WINDOW;
+        let counts = v1::NodeCounts {
+            node: origin.region.0.into(),
+            boot: origin.incarnation.0.into(),
+            number,
+            window_ms,
+            at_ms: window_ms + WINDOW,
+            through_ms: window_ms + WINDOW,
+            rows: rows.iter().map(row).collect(),
+            ..Default::default()
+        };
+        self.push(origin, Frame::Counts(counts));
+    }
+
+    /// Seals all windows before this one.
+    pub fn seal(&self, origin: Origin, window: u64) {
+        let through_ms = self.start + window * WINDOW;
+        let seal = v1::WindowSeal {
+            through_ms,
+            present_ms: through_ms,
+            window_length_ms: WINDOW,
+            ..Default::default()
+        };
+        self.push(origin, Frame::Seal(seal));
+    }
+
+    pub fn window(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
+        self.egress(origin, window, rows);
+        self.seal(origin, window + 1);
+    }
+
+    pub fn invoice(&self, number: &str, kind: v1::invoice::Kind, total: &str) {
+        let line = v1::InvoiceLine {
+            number: 1,
+            kind: v1::invoice_line::Kind::Usage.into(),
+            description: ODD_NAME.into(),
+            first_day: "2026-01-01".into(),
+            amount: total.into(),
+            ..Default::default()
+        };
+        self.fact(Fact::Invoice(v1::Invoice {
+            number: number.into(),
+            kind: kind.into(),
+            organisation: "acme".into(),
+            organisation_id: 1,
+            display_name: ODD_NAME.into(),
+            month: "2026-01".into(),
+            currency: "EUR".into(),
+            total: total.into(),
+            lines: vec![line],
+            sealed_at_ms: self.start + DAY,
+            ..Default::default()
+        }));
+    }
+
+    /// Four records of windows, an adjustment, an invoice and a credit note. 1,527 bytes are acme's, and 1 is nobody's.
+    pub fn with_some_of_each(self) -> Self {
+        self.window(US, 0, &[(SHOP, 1000), (LAB, 20), (STRAY, 1)]);
+        self.window(EU, 0, &[(SHOP, 500)]);
+        self.egress(US, 0, &[(SHOP, 7)]);
+        self.invoice("INV-000001", v1::invoice::Kind::Invoice, "12345678901234567890.12");
+        self.invoice("CN-000001", v1::invoice::Kind::CreditNote, "-0.10");
+        self
+    }
+}
+
+impl Source for Stream {
+    async fn held(&self) -> Result<Held, SinkError> {
+        if self.is_away.get() {
+            return Err(SinkError::Lacking("no node answers".into()));
+        }
+        let ends =
+            self.lanes.borrow().iter().map(|(origin, lane)| (*origin, Offset(lane.len() as u64))).collect();
+        Ok(Held { cluster: self.cluster.clone(), stream: StreamId(1), ends })
+    }
+
+    async fn read(
+        &self,
+        _: &Held,
+        origin: Origin,
+        from: Offset,
+        until: Offset,
+    ) -> Result<Vec<Bytes>, SinkError> {
+        let part = self.lanes.borrow()[&origin][from.0 as usize..until.0.min(from.0 + 3) as usize].to_vec();
+        self.read.set(self.read.get() + part.len());
+        Ok(part)
+    }
+}

@@ -81,9 +81,25 @@ pub const RULES: &[Rule] = &[
         may_import: &["meridian-types", "meridian-batch", "meridian-wire", "meridian-storage"],
         never: &["tokio", "rocksdb", "openraft", "tonic"],
     },
+    Rule { name: "meridian-quota", may_import: &["meridian-types"], never: NOT_IN_RULES },
+    Rule { name: "meridian-rating", may_import: &["meridian-types"], never: NOT_IN_RULES },
+    Rule {
+        name: "meridian-ledger",
+        may_import: &["meridian-types", "meridian-wire", "meridian-rating"],
+        never: NOT_IN_RULES,
+    },
+    Rule {
+        name: "meridian-invoice",
+        may_import: &["meridian-types", "meridian-wire", "meridian-rating", "meridian-ledger"],
+        never: NOT_IN_RULES,
+    },
     Rule {
         name: "meridian-gateway",
         may_import: &[
+            "meridian-quota",
+            "meridian-rating",
+            "meridian-ledger",
+            "meridian-invoice",
             "meridian-types",
             "meridian-tls",
             "meridian-access",
@@ -146,8 +162,25 @@ pub const RULES: &[Rule] = &[
         never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     Rule {
+        name: "meridian-sinks",
+        may_import: &[
+            "meridian-types",
+            "meridian-files",
+            "meridian-tls",
+            "meridian-wire",
+            "meridian-sdk",
+            "meridian-rating",
+            "meridian-ledger",
+        ],
+        never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+    },
+    Rule {
         name: "meridian-cli",
         may_import: &[
+            "meridian-rating",
+            "meridian-ledger",
+            "meridian-invoice",
+            "meridian-sinks",
             "meridian-types",
             "meridian-files",
             "meridian-tls",
@@ -174,6 +207,11 @@ pub const RULES: &[Rule] = &[
             "meridian-batch",
             "meridian-sdk",
             "meridian-chaos-live",
+            "meridian-wire",
+            "meridian-quota",
+            "meridian-rating",
+            "meridian-ledger",
+            "meridian-invoice",
         ],
         never: &["rocksdb", "openraft"],
     },
@@ -182,6 +220,11 @@ pub const RULES: &[Rule] = &[
 ];
 
 const ALL: &[&str] = &[
+    "meridian-quota",
+    "meridian-rating",
+    "meridian-ledger",
+    "meridian-invoice",
+    "meridian-sinks",
     "meridian-types",
     "meridian-files",
     "meridian-tls",

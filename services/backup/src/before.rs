@@ -10,6 +10,7 @@ use meridian_types::StreamId;
 
 use crate::BackupError;
 use crate::manifest::{Access, Manifest, StreamEntry};
+use crate::terms::Terms;
 
 /// See the module.
 #[derive(Default)]
@@ -20,6 +21,8 @@ pub(crate) struct Before {
     pub tenants: Vec<String>,
     /// Who may do what, and the backup that has read it.
     pub access: Option<(Access, u64)>,
+    /// Its organisations, quotas, budgets and rate cards.
+    pub terms: Option<Terms>,
     /// Its streams.
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
@@ -33,6 +36,7 @@ impl Before {
             number: last.number,
             tenants: last.tenants,
             access: last.access.map(|access| (access, access_as_of)),
+            terms: last.terms,
             streams: last.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
         }
     }

@@ -15,6 +15,7 @@ use crate::elsewhere::{OtherRegion, Shortened};
 use crate::extents::{Beginnings, Extents};
 use crate::manifest::{Access, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, kept};
 use crate::pack::{Contents, Lack, LaneName, Packer, Positions, Sealed};
+use crate::terms::Terms;
 use crate::{BackupError, EventsOf, Place, Progress, Told, started};
 
 /// Streams that the cluster is asked about at once.
@@ -78,6 +79,7 @@ pub async fn create(
         Some(access) => (Some(access), None),
         None => before.access.take().unzip(),
     };
+    let terms = Box::pin(Terms::read(client, patience, before.number, before.terms.take())).await?;
     let mut tenants: BTreeSet<String> = tenants(client).await?.into_iter().collect();
     let mut rows = Vec::new();
     for tenant in &tenants {
@@ -97,6 +99,7 @@ pub async fn create(
         }
     }
     tenants.extend(unseen.iter().map(|entry| entry.tenant.clone()));
+    tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
         // Grants are for them.
         tenants.extend(std::mem::take(&mut before.tenants));
@@ -168,6 +171,7 @@ pub async fn create(
         tenants: tenants.into_iter().collect(),
         access,
         access_as_of,
+        terms,
         streams,
     };
     archive.seal(&manifest).await?;
@@ -196,7 +200,7 @@ pub(crate) fn of_tenant(client: &Client, tenant: &str, patience: Duration) -> Re
     Ok(client.with_options(ClientOptions { tenant, retry_for: patience, ..ClientOptions::default() })?)
 }
 
-/// Those whose streams are copied: the audit stream is the cluster's own, and nobody could write it back.
+/// Those whose streams are copied: audit and usage are the cluster's own, and nobody could write them back.
 async fn tenants(client: &Client) -> Result<Vec<String>, BackupError> {
     let mut tenants: Vec<String> =
         client.admin().list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();

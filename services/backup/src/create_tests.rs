@@ -57,6 +57,7 @@ fn backup(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
         tenants: vec!["default".into()],
         access: None,
         access_as_of: None,
+        terms: None,
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
     }
 }

@@ -27,6 +27,7 @@ mod pack;
 mod place;
 mod prune;
 mod restore;
+mod terms;
 mod verify;
 
 pub use create::{Created, create};
@@ -34,6 +35,7 @@ pub use error::{BackupError, StoreFault};
 pub use place::Place;
 pub use prune::{BackupRow, Keep, Pruning, prunable, prune};
 pub use restore::{Plan, Restored, State, StreamPlan, Wanted, plan, restore};
+pub use terms::TermsBack;
 pub use verify::{Finding, Verified, verify};
 
 /// Waits for a task. It goes on also while nobody waits: other work may take minutes, after which an answer would come too late.

@@ -13,12 +13,13 @@ use serde_json::value::RawValue;
 
 use crate::EventsOf;
 use crate::pack::{Lack, LaneName, Positions, Reached};
+use crate::terms::Terms;
 
 /// Of everything that is written. A newer one is refused.
 pub(crate) const FORMAT: u32 = 1;
 
 /// A backup, as it is kept.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub number: u64,
     pub cluster: String,
@@ -35,6 +36,9 @@ pub(crate) struct Manifest {
     /// The backup that has read it, if whoever made this one might not see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_as_of: Option<u64>,
+    /// None: the cluster has none, or an earlier release wrote it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub terms: Option<Terms>,
     pub streams: Vec<StreamEntry>,
 }
 
@@ -68,7 +72,7 @@ impl Manifest {
                 "{tenant}/{name}: events since backup {backup}: the key that was used does not see the stream"
             ))
         });
-        access.into_iter().chain(streams)
+        access.into_iter().chain(self.terms.as_ref().and_then(Terms::unseen)).chain(streams)
     }
 }
 
@@ -270,6 +274,7 @@ mod tests {
             tenants: vec!["default".into()],
             access: Some(Access::default()),
             access_as_of: None,
+            terms: None,
             streams: vec![stream],
         }
     }

@@ -18,6 +18,7 @@ use crate::elsewhere::{OtherRegion, Shortened};
 use crate::large::Limit;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::pack::{LaneName, Pack};
+use crate::terms::{Terms, TermsBack};
 use crate::{BackupError, Finding, Place, Progress, Told};
 
 /// What is to come back.
@@ -47,6 +48,8 @@ pub struct Plan {
     pub service_accounts: usize,
     /// Grants that come back.
     pub grants: usize,
+    /// Organisations, quotas, budgets and rate cards that come back.
+    pub terms: TermsBack,
     /// Whether streams that have something else stay as they are, and the others come back.
     pub passes_by: bool,
     archive: Archive,
@@ -129,6 +132,8 @@ pub struct Restored {
     pub damaged: Vec<Finding>,
     /// Streams that did not come back whole, as they could not be made to take a large event.
     pub too_large: Vec<Finding>,
+    /// Organisations, quotas, budgets and rate cards that the cluster did not take, and why.
+    pub refused: Vec<String>,
 }
 
 /// Why not all of a stream came back, though others can.
@@ -188,6 +193,9 @@ pub async fn plan(
         let (tenant, events) = (entry.tenant.clone(), entry.events());
         streams.push(StreamPlan { tenant, name, events, settings, state, present, held });
     }
+    if let Some(terms) = manifest.terms.take() {
+        manifest.terms = Some(Box::pin(terms.missing(client, patience)).await?);
+    }
     let access = manifest.access.as_ref();
     Ok(Plan {
         streams,
@@ -195,6 +203,7 @@ pub async fn plan(
         cluster: manifest.cluster.clone(),
         service_accounts: access.map_or(0, |access| access.service_accounts.len()),
         grants: access.map_or(0, |access| access.grants.len()),
+        terms: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
         passes_by: wanted.is_missing_only,
         archive,
         manifest,
@@ -234,6 +243,10 @@ fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), B
     if wanted.stream.is_some() || wanted.is_missing_only {
         // Rights and names are for all of a tenant. Those that were taken away since do not come back unasked.
         manifest.access = None;
+        manifest.terms = None;
+    }
+    if let Some(tenant) = &wanted.tenant {
+        manifest.terms = manifest.terms.take().map(|terms| terms.of_tenant(tenant));
     }
     if let (Some(tenant), Some(access)) = (&wanted.tenant, &mut manifest.access) {
         access.grants.retain(|grant| grant.resource.split_once('/').is_some_and(|(of, _)| of == tenant));
@@ -522,9 +535,11 @@ pub async fn restore(
     }
     let admin = client.admin();
     let existing: Vec<String> = admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
+    let in_terms: BTreeSet<&String> = plan.manifest.terms.iter().flat_map(Terms::tenants).collect();
     for tenant in &plan.manifest.tenants {
-        let is_needed =
-            plan.manifest.access.is_some() || plan.streams.iter().any(|stream| stream.tenant == *tenant);
+        let is_needed = plan.manifest.access.is_some()
+            || in_terms.contains(tenant)
+            || plan.streams.iter().any(|stream| stream.tenant == *tenant);
         if is_needed && !existing.contains(tenant) {
             admin.create_tenant(tenant).await?;
         }
@@ -568,6 +583,10 @@ pub async fn restore(
                 }
             }
         }
+    }
+    // Last, so that no quota holds the events back, and a cluster that meters nothing yet does not bill them again.
+    if let Some(terms) = &plan.manifest.terms {
+        restored.refused = Box::pin(terms.put(&admin)).await?;
     }
     Ok(restored)
 }

@@ -9,6 +9,7 @@ use meridian_types::{TenantName, Timestamp};
 use serde_json::Value;
 
 use crate::exit::{Exit, Failure, Outcome};
+use crate::human::plain;
 use crate::signals::Signals;
 use crate::target::Anywhere;
 use crate::{human, moment, output};
@@ -170,16 +171,6 @@ fn line(record: &Record) -> String {
 
 fn columns([time, who, from, call, on]: [&str; 5], rest: &str) -> String {
     format!("{time:<20}  {who:<28}  {from:<21}  {call:<20}  {on:<28}  {rest}")
-}
-
-/// Text that a terminal shows as it is: what somebody chose must neither move the cursor nor look like another line.
-fn plain(text: &str) -> String {
-    let shown = |c: char| {
-        let escaped = c.escape_debug();
-        let is_text = escaped.len() == 1 || matches!(c, '"' | '\'' | '\\');
-        if is_text { c.to_string() } else { escaped.to_string() }
-    };
-    text.chars().map(shown).collect()
 }
 
 #[cfg(test)]

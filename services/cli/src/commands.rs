@@ -3,11 +3,12 @@
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::access::{api_key, auth, grant, service_account, tenant};
+use crate::billing::{budget, cost, invoice, metering, organisation, quota, rate_card, usage};
 use crate::exit::{self, Failure, Outcome};
 use crate::{
     audit, backup, check, completions, config, consume, context, demo, dev, disk, export, format, gap, group,
-    import, lag, manual, node, pki, publish, queue, reference, region, serve, shard, stream, support_bundle,
-    top, verify,
+    import, lag, manual, node, pki, publish, queue, reference, region, serve, shard, sink, stream,
+    support_bundle, top, verify,
 };
 
 /// Meridian, a globally distributed event bus: publish in any region, read the same bytes everywhere.
@@ -100,6 +101,33 @@ pub enum Command {
     /// Who changed what, and who was refused, in all regions.
     #[command(after_help = exit::TABLE)]
     Audit(audit::Args),
+    /// Metering as a whole: begin with it, how far it is, whether all counts agree.
+    #[command(subcommand, after_help = exit::TABLE)]
+    Billing(metering::Command),
+    /// Organisations: who gets a bill, and for which tenants.
+    #[command(subcommand, visible_alias = "org", alias = "organization", after_help = exit::TABLE)]
+    Organisation(organisation::Command),
+    /// How much a tenant or a principal may use.
+    #[command(subcommand, after_help = exit::TABLE)]
+    Quota(quota::Command),
+    /// What an organisation means to spend in a month, and how much of that is spent.
+    #[command(subcommand, after_help = exit::TABLE)]
+    Budget(budget::Command),
+    /// Prices, from files.
+    #[command(subcommand, after_help = exit::TABLE)]
+    RateCard(rate_card::Command),
+    /// What was used in a month: by tenant, stream, region, principal or day.
+    #[command(after_help = exit::TABLE)]
+    Usage(usage::Args),
+    /// What a month costs: by organisation, team, project or any other label.
+    #[command(after_help = exit::TABLE)]
+    Cost(cost::Args),
+    /// Invoices: preview one, seal it, compute it again, follow a line down to its events.
+    #[command(subcommand, after_help = exit::TABLE)]
+    Invoice(invoice::Command),
+    /// Carry usage and invoices to other systems.
+    #[command(subcommand, after_help = exit::TABLE)]
+    Sink(sink::Command),
     /// The clusters that you talk to, each by a name, with what you show there.
     #[command(subcommand, after_help = exit::TABLE)]
     Context(context::Command),
@@ -156,6 +184,15 @@ impl Command {
             Self::ApiKey(command) => block_on(api_key::run(command)),
             Self::Grant(command) => block_on(grant::run(command)),
             Self::Audit(args) => block_on(audit::run(args)),
+            Self::Billing(command) => block_on(metering::run(command)),
+            Self::Organisation(command) => block_on(organisation::run(command)),
+            Self::Quota(command) => block_on(quota::run(command)),
+            Self::Budget(command) => block_on(budget::run(command)),
+            Self::RateCard(command) => block_on(rate_card::run(command)),
+            Self::Usage(args) => block_on(usage::run(args)),
+            Self::Cost(args) => block_on(cost::run(args)),
+            Self::Invoice(command) => block_on(invoice::run(command)),
+            Self::Sink(command) => block_on(sink::run(command)),
             Self::Backup(command) => block_on(backup::run(command)),
             Self::Import(command) => block_on(import::run(command)),
             Self::Export(args) => block_on(export::run(args)),
@@ -256,6 +293,23 @@ mod tests {
             "meridian grant create service:billing publisher orders.* --endpoint a:1",
             "meridian grant list --json --endpoint a:1",
             "meridian audit --follow --principal user:ada@example.com --since -5m --json --endpoint a:1",
+            "meridian billing start --window 10s --yes --endpoint a:1",
+            "meridian billing reconcile --month last --json --cluster c.json",
+            "meridian org create acme --tenant shop,lab --owner user:ada@example.com --tenant-label shop:team=web --rate-card list",
+            "meridian organization update acme --remove-tenant lab --no-rate-card --endpoint a:1",
+            "meridian quota set --principal service:etl --egress 10MiB --connections none --endpoint a:1",
+            "meridian quota list --tenant shop --region us --cluster c.json",
+            "meridian budget set acme web --amount 99.50 --label team=web --thresholds 50,100 --endpoint a:1",
+            "meridian rate-card check a.toml b.toml",
+            "meridian rate-card apply list list.toml --dry-run --endpoint a:1",
+            "meridian rate-card show list --version 2 --endpoint a:1",
+            "meridian usage --by tenant,region --month 2026-03 --region us --endpoint a:1",
+            "meridian cost --by team --month last --endpoint a:1",
+            "meridian invoice preview acme --format pdf --out draft.pdf --endpoint a:1",
+            "meridian invoice seal --month this --early --yes --endpoint a:1",
+            "meridian invoice credit INV-000001 --line 2 --amount 5 --reason outage --endpoint a:1",
+            "meridian invoice replay acme --month last --at-node --endpoint a:1",
+            "meridian invoice explain INV-000001 2 --limit 10 --json --endpoint a:1",
             "meridian backup create /backups --cluster c.json --region us",
             "meridian backup create /backups --full --endpoint a:1",
             "meridian backup prune /backups --keep-last 7 --keep-within 30d --dry-run",

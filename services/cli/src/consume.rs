@@ -2,6 +2,7 @@
 
 mod held_up;
 mod member;
+mod silence;
 
 use std::collections::HashMap;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
@@ -237,7 +238,7 @@ async fn read(
                     exit = signals.wait() => return Ok(exit),
                     () = &mut reader_gone => return Ok(Exit::Ok),
                     () = tokio::time::sleep_until((last_came + args.timeout).into()), if args.until_caught_up => {
-                        return Err(not_known_to_be_all(args.timeout).into());
+                        return Err(Box::pin(silence::why(&printer.client, args.timeout)).await.into());
                     }
                 }
             }
@@ -270,16 +271,6 @@ async fn read(
         }
     }
     Ok(Exit::Ok)
-}
-
-/// A node whose region has no majority reads out what it holds, and can't tell whether that is all.
-fn not_known_to_be_all(waited: Duration) -> Failure {
-    let waited = human::time(waited);
-    let message = format!(
-        "no event came for {waited}, and no node knows whether this is all: see `meridian node list` for nodes that are down; \
-         --print-cursor prints where to go on"
-    );
-    Failure { exit: Exit::Unreachable, message }
 }
 
 /// What is still to be read, a lane's end each.

@@ -10,7 +10,8 @@ use nix::sys::signal::{SigHandler, Signal, raise, signal};
 pub const TABLE: &str = "\
 Exit codes:
   0    done
-  1    what was checked is not so (verify: copies differ, are behind or cannot be asked; check, disk check: a problem was found)
+  1    what was checked is not so (verify: copies differ, are behind or cannot be asked; check, disk check, billing reconcile,
+       invoice replay: a problem was found)
   2    usage, or bad input (a file, a line, a name, a limit)
   3    the server refused
   4    no node answered in time
@@ -140,7 +141,11 @@ pub fn of_client(error: &SdkError) -> Exit {
 fn is_bad_input(reason: Reason) -> bool {
     matches!(
         reason,
-        Reason::InvalidArgument | Reason::BadName | Reason::BadPartitionCount | Reason::BadCursor
+        Reason::InvalidArgument
+            | Reason::BadName
+            | Reason::BadPartitionCount
+            | Reason::BadCursor
+            | Reason::BadRateCard
     )
 }
 

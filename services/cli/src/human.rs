@@ -135,6 +135,34 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     number.checked_mul(factor).ok_or_else(|| format!("{text:?} is out of range"))
 }
 
+/// Reads `KEY=VALUE`.
+///
+/// # Errors
+/// What to write instead.
+pub fn parse_label(text: &str) -> Result<(String, String), String> {
+    // What stands around them is nobody's intention, and nobody would see it.
+    match text.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err(format!("{text:?} is no label; write KEY=VALUE")),
+    }
+}
+
+/// Text that a terminal shows as it is: what somebody chose must neither move the cursor nor look like another line.
+pub fn plain(text: &str) -> String {
+    let shown = |c: char| {
+        let escaped = c.escape_debug();
+        let is_text = escaped.len() == 1 || matches!(c, '"' | '\'' | '\\');
+        if is_text { c.to_string() } else { escaped.to_string() }
+    };
+    text.chars().map(shown).collect()
+}
+
+/// The same for text of several lines, which keeps them and its tabs.
+pub fn plain_lines(text: &str) -> String {
+    let line = |line: &str| line.split('\t').map(plain).collect::<Vec<_>>().join("\t");
+    text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
+}
+
 fn split(text: &str) -> (&str, &str) {
     let text = text.trim();
     let at = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -163,6 +191,11 @@ mod tests {
         assert_eq!(said, ["0.2 s", "9.9 s", "119 s", "2 min", "119 min", "2 h", "25 h", "115 d"]);
         let said = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(short);
         assert_eq!(said, ["7", "9,999", "10k", "999k", "1.2M", "100M"]);
+    }
+
+    #[test]
+    fn a_file_keeps_its_lines_and_moves_no_cursor() {
+        assert_eq!(plain_lines("a\t\"é\"\r\nb\r\u{1b}[2J\n"), "a\t\"é\"\nb\\r\\u{1b}[2J\n");
     }
 
     #[test]

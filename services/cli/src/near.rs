@@ -14,7 +14,7 @@ const SLIP: f64 = 0.8;
 /// So many are proposed.
 const MOST: usize = 3;
 /// A refusal waits no longer for a proposal.
-const ANSWER_WITHIN: Duration = Duration::from_millis(900);
+pub const ANSWER_WITHIN: Duration = Duration::from_millis(900);
 
 /// An error that may be a node's refusal.
 pub trait MayBeRefusal: Into<Failure> {
@@ -161,7 +161,8 @@ pub async fn grant<T>(admin: &Admin, grant: &Grant, answer: Result<T, SdkError>)
     Err(failure)
 }
 
-fn propose(failure: &mut Failure, name: &str, known: &[String]) {
+/// Adds those that are like a name to what is said.
+pub fn propose(failure: &mut Failure, name: &str, known: &[String]) {
     // What is said of the request stands on a line of its own.
     let first = failure.message.find('\n').unwrap_or(failure.message.len());
     failure.message.insert_str(first, &among(name, known.iter().map(String::as_str)));

@@ -1,12 +1,13 @@
 //! Standard output. A reader that went away (`| head`) ends a command quietly.
 
 use std::fmt;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
 use crate::exit::{Exit, Failure};
+use crate::human;
 
 /// Prints a line.
 pub fn line(text: impl fmt::Display) -> Result<(), Failure> {
@@ -16,6 +17,14 @@ pub fn line(text: impl fmt::Display) -> Result<(), Failure> {
 /// Prints text that has its own line ends.
 pub fn text(text: &str) -> Result<(), Failure> {
     io::stdout().lock().write_all(text.as_bytes()).map_err(failed)
+}
+
+/// Prints a file that has others' text: as it is, but a terminal gets no control characters.
+pub fn file(bytes: &[u8]) -> Result<(), Failure> {
+    if io::stdout().is_terminal() {
+        return text(&human::plain_lines(&String::from_utf8_lossy(bytes)));
+    }
+    io::stdout().lock().write_all(bytes).map_err(failed)
 }
 
 /// Lines for people that are printed together, or put elsewhere.

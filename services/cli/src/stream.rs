@@ -65,7 +65,7 @@ pub struct Create {
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     min_regions: u32,
     /// A label, KEY=VALUE; again for more.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
     /// Print JSON.
     #[arg(long)]
@@ -125,7 +125,7 @@ pub struct Update {
     #[arg(long, value_name = "N")]
     min_regions: Option<u32>,
     /// Set a label, KEY=VALUE; again for more.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
     /// Take a label away.
     #[arg(long, value_name = "KEY")]
@@ -355,14 +355,6 @@ fn changed(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     }
     settings.labels.extend(args.label.iter().cloned());
     settings
-}
-
-fn label(text: &str) -> Result<(String, String), String> {
-    // What stands around them is nobody's intention, and nobody would see it.
-    match text.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is no label; write KEY=VALUE")),
-    }
 }
 
 impl From<Stream> for Row {

@@ -82,6 +82,18 @@ impl Anywhere {
         target.region(retry_for)
     }
 
+    /// A client of one region, for a tenant's streams.
+    pub fn region_of(
+        &self,
+        tenant: TenantName,
+        region: String,
+        retry_for: Duration,
+    ) -> Result<Client, Failure> {
+        let mut target = self.target().in_tenant(tenant);
+        target.options.region = Some(region);
+        target.region(retry_for)
+    }
+
     /// What nodes are called.
     pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
         self.target().names(topology)

@@ -2,6 +2,8 @@
 
 #[path = "world/backup.rs"]
 mod backup;
+#[path = "world/billing.rs"]
+mod billing;
 #[path = "world/groups.rs"]
 mod groups;
 #[path = "world/import.rs"]
@@ -10,6 +12,8 @@ mod import;
 mod object_store;
 #[path = "world/queues.rs"]
 mod queues;
+#[path = "world/sinks.rs"]
+mod sinks;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

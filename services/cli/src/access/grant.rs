@@ -27,7 +27,8 @@ pub struct Grant {
     principal: String,
     #[arg(help = human::one_of(Role::ALL.iter().map(|role| role.as_str())))]
     role: Role,
-    /// On what: a stream, which need not be there yet; STREAM@GROUP, PREFIX*, TENANT/STREAM, TENANT/*, or cluster.
+    /// On what: a stream, which need not be there yet; STREAM@GROUP, PREFIX*, TENANT/STREAM, TENANT/*, or cluster. The role billing is
+    /// for cluster alone.
     resource: String,
     #[command(flatten)]
     asked: Asked,

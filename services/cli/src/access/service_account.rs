@@ -13,7 +13,7 @@ pub enum Command {
     Create(Create),
     /// Show all service accounts.
     List(List),
-    /// Delete a service account, its API keys and its grants. Its open streams end within seconds.
+    /// Delete a service account, its API keys, its grants and its quota. Its open streams end within seconds.
     Delete(IfThere<Delete>),
 }
 

@@ -13,7 +13,8 @@ pub enum Command {
     Create(Named),
     /// Show the tenants in which you may do anything.
     List(List),
-    /// Delete a tenant without streams, and the grants within it.
+    /// Delete a tenant without streams, with its quota and the grants within it. It leaves its organisation, which is still billed for what it
+    /// has used.
     Delete(IfThere<Named>),
 }
 
@@ -34,7 +35,17 @@ pub async fn run(command: Command) -> Outcome {
             eprintln!("{} tenant {name}", if created { "created" } else { "there is already" });
         }
         Command::Delete(IfThere { what: Named { name, asked }, ignore_not_found }) => {
-            let deleted = asked.admin()?.delete_tenant(&name).await?;
+            let admin = asked.admin()?;
+            // Only to be told: not everybody sees them, and an older node has none.
+            let organisations = admin.list_organisations().await.unwrap_or_default();
+            let its = organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
+            let deleted = admin.delete_tenant(&name).await?;
+            if let Some(its) = its.filter(|_| deleted) {
+                eprintln!(
+                    "organisation {} is still billed for what it has used; a new tenant of this name is in none",
+                    its.name
+                );
+            }
             return gone(deleted, ignore_not_found, "deleted", format_args!("tenant {name}"));
         }
         Command::List(List { json, asked }) => {

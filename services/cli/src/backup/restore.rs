@@ -1,12 +1,14 @@
 //! `meridian backup restore`.
 
-use meridian_backup::{Finding, Plan, Restored, State, Wanted};
+use meridian_backup::{Finding, Plan, Restored, State, TermsBack, Wanted};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
 use super::{Where, Whom, telling};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::{human, output, retention, stream};
+
+const METERED_ANEW: &str = "usage and invoices are in no backup: metering begins anew, and the numbers of invoices begin at INV-000001 again";
 
 /// `backup restore`.
 #[derive(Debug, clap::Args)]
@@ -53,22 +55,25 @@ pub async fn run(args: Args) -> Outcome {
     }
     check_kept(&plan)?;
     let restored = meridian_backup::restore(&plan, &client, patience, &telling("restored")).await?;
-    let has_failed = !restored.damaged.is_empty() || !restored.too_large.is_empty();
+    let has_failed =
+        !restored.damaged.is_empty() || !restored.too_large.is_empty() || !restored.refused.is_empty();
     if args.from.json {
         let (accounts, grants) = (plan.service_accounts, plan.grants);
         output::json(&json!({
             "backup": plan.backup, "streams": restored.streams, "published": restored.events, "service_accounts": accounts, "grants": grants,
             "passed_by": findings(&restored.passed_by), "damaged": findings(&restored.damaged), "too_large": findings(&restored.too_large),
+            "terms": plan.terms, "refused": restored.refused,
         }))?;
     } else {
         output::line(format_args!(
-            "backup {} is back{}: {}, {} published; {}, {}",
+            "backup {} is back{}: {}, {} published; {}, {}{}",
             plan.backup,
             if !has_failed && restored.passed_by.is_empty() { "" } else { " in part" },
             human::counted(restored.streams as u64, "stream"),
             human::events(restored.events),
             human::counted(plan.service_accounts as u64, "service account"),
-            human::counted(plan.grants as u64, "grant")
+            human::counted(plan.grants as u64, "grant"),
+            terms(plan.terms)
         ))?;
     }
     let is_damaged = |name: &str| restored.damaged.iter().any(|finding| finding.stream == name);
@@ -86,8 +91,19 @@ pub async fn run(args: Args) -> Outcome {
     if plan.service_accounts > 0 {
         eprintln!("API keys are in no backup: make new ones with `meridian api-key create`");
     }
+    if plan.terms.begins_metering {
+        eprintln!("{METERED_ANEW}");
+    }
     say(&restored);
     Ok(if has_failed { Exit::NotSo } else { Exit::Ok })
+}
+
+/// `, 1 organisation, 2 quotas`: those of which there are any.
+fn terms(TermsBack { rate_cards, organisations, budgets, quotas, .. }: TermsBack) -> String {
+    let all =
+        [(rate_cards, "rate card"), (organisations, "organisation"), (budgets, "budget"), (quotas, "quota")];
+    let some = all.into_iter().filter(|(count, _)| *count > 0);
+    some.map(|(count, thing)| format!(", {}", human::counted(count as u64, thing))).collect()
 }
 
 fn findings(all: &[Finding]) -> Vec<Value> {
@@ -95,7 +111,8 @@ fn findings(all: &[Finding]) -> Vec<Value> {
 }
 
 /// Says what did not come back, and how to go on.
-fn say(Restored { passed_by, damaged, too_large, .. }: &Restored) {
+fn say(Restored { passed_by, damaged, too_large, refused, .. }: &Restored) {
+    refused.iter().for_each(|what| eprintln!("meridian: {}", human::plain(what)));
     for Finding { stream, what } in passed_by {
         eprintln!("{stream} stays as it is: {what}");
     }
@@ -148,7 +165,7 @@ fn show(plan: &Plan, as_json: bool) -> Outcome {
         });
         output::json(&json!({
             "backup": plan.backup, "cluster": plan.cluster, "possible": is_free, "streams": streams.collect::<Vec<_>>(),
-            "service_accounts": plan.service_accounts, "grants": plan.grants,
+            "service_accounts": plan.service_accounts, "grants": plan.grants, "terms": plan.terms,
         }))?;
     } else {
         output::line(format_args!("{:<40} {:>14}  WHAT HAPPENS", "STREAM", "EVENTS"))?;
@@ -161,7 +178,14 @@ fn show(plan: &Plan, as_json: bool) -> Outcome {
             ))?;
         }
         let accounts = human::counted(plan.service_accounts as u64, "service account");
-        output::line(format_args!("{accounts}, {}", human::counted(plan.grants as u64, "grant")))?;
+        output::line(format_args!(
+            "{accounts}, {}{}",
+            human::counted(plan.grants as u64, "grant"),
+            terms(plan.terms)
+        ))?;
+        if plan.terms.begins_metering {
+            eprintln!("{METERED_ANEW}");
+        }
     }
     if is_free {
         check_kept(plan)?;

@@ -5,7 +5,9 @@ use std::time::Duration;
 use clap_complete::engine::CompletionCandidate;
 use meridian_access::{Permission, Role};
 use meridian_sdk::Client;
-use meridian_sdk::v1::{GetTopologyResponse, GroupSummary, ServiceAccount};
+use meridian_sdk::v1::{
+    GetTopologyResponse, GroupSummary, Invoice, ListBudgetsRequest, ListInvoicesRequest, ServiceAccount,
+};
 
 use crate::contexts;
 use crate::exit::Failure;
@@ -81,6 +83,45 @@ pub fn principals() -> Vec<CompletionCandidate> {
         CompletionCandidate::new(account.name).help(what.map(Into::into))
     };
     accounts.into_iter().map(candidate).collect()
+}
+
+/// The tenants.
+pub fn tenants() -> Vec<CompletionCandidate> {
+    let all = ask(|_, client| async move { Ok(client.admin().list_tenants().await?) });
+    all.into_iter().map(|tenant| CompletionCandidate::new(tenant.name)).collect()
+}
+
+/// The organisations.
+pub fn organisations() -> Vec<CompletionCandidate> {
+    let all = ask(|_, client| async move { Ok(client.admin().list_organisations().await?) });
+    all.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
+}
+
+/// The budgets of the organisation that the line names.
+pub fn budgets() -> Vec<CompletionCandidate> {
+    let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
+    let all = ask(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
+    let words = words();
+    let its =
+        all.into_iter().filter_map(|row| row.budget).filter(|budget| words.contains(&budget.organisation));
+    its.map(|budget| CompletionCandidate::new(budget.name)).collect()
+}
+
+/// The rate cards.
+pub fn rate_cards() -> Vec<CompletionCandidate> {
+    let all = ask(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
+    all.into_iter().map(|card| CompletionCandidate::new(card.name)).collect()
+}
+
+/// The numbers of sealed invoices and credit notes.
+pub fn invoices() -> Vec<CompletionCandidate> {
+    let all = ask(|_, client| async move {
+        Ok(client.admin().list_invoices(ListInvoicesRequest::default()).await?)
+    });
+    let candidate = |Invoice { number, organisation, month, .. }| {
+        CompletionCandidate::new(number).help(Some(format!("{organisation}, {month}").into()))
+    };
+    all.into_iter().map(candidate).collect()
 }
 
 /// The roles.

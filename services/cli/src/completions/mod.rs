@@ -7,7 +7,10 @@ use clap::{Arg, Command};
 use clap_complete::engine::ArgValueCandidates;
 use clap_complete::env::{CompleteEnv, EnvCompleter, Fish, Zsh};
 
-use self::candidates::{contexts, groups, nodes, permissions, principals, queues, regions, roles, streams};
+use self::candidates::{
+    budgets, contexts, groups, invoices, nodes, organisations, permissions, principals, queues, rate_cards,
+    regions, roles, streams, tenants,
+};
 use crate::exit::{Exit, Failure, Outcome};
 use crate::output;
 
@@ -111,6 +114,11 @@ fn with_candidates(command: Command) -> Command {
             "REGION" => arg.add(ArgValueCandidates::new(regions)),
             "NODE" => arg.add(ArgValueCandidates::new(nodes)),
             "CONTEXT" => arg.add(ArgValueCandidates::new(contexts)),
+            "TENANT" => arg.add(ArgValueCandidates::new(tenants)),
+            "ORGANISATION" => arg.add(ArgValueCandidates::new(organisations)),
+            "BUDGET" => arg.add(ArgValueCandidates::new(budgets)),
+            "CARD" => arg.add(ArgValueCandidates::new(rate_cards)),
+            "INVOICE" => arg.add(ArgValueCandidates::new(invoices)),
             _ => arg,
         }
     };
@@ -153,6 +161,12 @@ mod tests {
             ("auth can", "permission"),
             ("context use", "name"),
             ("stream list", "context"),
+            ("organisation create", "rate_card"),
+            ("organisation update", "organisation"),
+            ("quota set", "tenant"),
+            ("budget delete", "budget"),
+            ("rate-card show", "card"),
+            ("invoice replay", "invoice"),
         ] {
             assert!(has(path, id), "{path} {id}");
         }
@@ -161,6 +175,7 @@ mod tests {
             ("group create", "group"),
             ("queue create", "group"),
             ("node add", "node"),
+            ("organisation create", "organisation"),
             ("context add", "name"),
             ("consume", "from"),
         ] {

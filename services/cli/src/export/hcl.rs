@@ -8,7 +8,12 @@ pub(super) enum Value {
     Text(String),
     Number(i64),
     Flag(bool),
+    /// Text of many lines. It stands last in its block.
+    File(String),
+    List(Vec<Value>),
     Map(Vec<(String, String)>),
+    /// Objects by name, each with labels.
+    Labelled(Vec<(Value, Vec<(String, String)>)>),
     /// Objects by name, each with numbers.
     Objects(Vec<(String, Vec<(&'static str, i64)>)>),
     /// An attribute of another resource, and what follows it: Terraform then knows which comes first.
@@ -21,6 +26,39 @@ pub(super) enum Value {
 impl Value {
     pub(super) fn text(text: &str) -> Self {
         Self::Text(text.to_owned())
+    }
+
+    /// Whether it has a line for each entry.
+    fn has_entries(&self) -> bool {
+        matches!(self, Self::Map(_) | Self::Objects(_) | Self::Labelled(_))
+    }
+
+    fn written(&self) -> String {
+        match self {
+            Self::Text(text) => quoted(text),
+            Self::File(text) => as_lines(text).unwrap_or_else(|| quoted(text)),
+            Self::Number(number) => number.to_string(),
+            Self::Flag(flag) => flag.to_string(),
+            Self::Reference { attribute, rest } if rest.is_empty() => attribute.clone(),
+            Self::Reference { attribute, rest } => {
+                format!("\"${{{attribute}}}{}", quoted(rest).trim_start_matches('"'))
+            }
+            Self::List(values) => {
+                format!("[{}]", values.iter().map(Self::written).collect::<Vec<_>>().join(", "))
+            }
+            Self::Map(entries) => aligned(entries.iter().map(|(key, value)| (quoted(key), quoted(value)))),
+            Self::Objects(objects) => aligned(objects.iter().map(|(key, fields)| {
+                (quoted(key), in_a_line(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
+            })),
+            Self::Labelled(objects) => aligned(objects.iter().map(|(key, labels)| {
+                let key =
+                    if matches!(key, Self::Text(_)) { key.written() } else { format!("({})", key.written()) };
+                let entries =
+                    labels.iter().map(|(key, value)| format!("{} = {}", quoted(key), quoted(value)));
+                let labels = (!labels.is_empty()).then(|| format!("labels = {}", in_a_line(entries)));
+                (key, in_a_line(labels.into_iter()))
+            })),
+        }
     }
 }
 
@@ -61,33 +99,11 @@ impl Document {
         let (kind, name) = address.split_once('.').unwrap_or((kind, name));
         let _ = writeln!(text, "resource \"{kind}\" \"{name}\" {{");
         // Equals signs of neighbouring lines stand below each other.
-        let single = block.0.iter().filter(|(_, value)| !matches!(value, Value::Map(_) | Value::Objects(_)));
+        let single = block.0.iter().filter(|(_, value)| !value.has_entries());
         let width = single.map(|(name, _)| name.len()).max().unwrap_or(0);
         for (name, value) in block.0 {
-            let _ = match value {
-                Value::Text(text_value) => writeln!(text, "  {name:width$} = {}", quoted(&text_value)),
-                Value::Number(number) => writeln!(text, "  {name:width$} = {number}"),
-                Value::Flag(flag) => writeln!(text, "  {name:width$} = {flag}"),
-                Value::Reference { attribute, rest } if rest.is_empty() => {
-                    writeln!(text, "  {name:width$} = {attribute}")
-                }
-                Value::Reference { attribute, rest } => {
-                    let rest = quoted(&rest);
-                    writeln!(text, "  {name:width$} = \"${{{attribute}}}{}", rest.trim_start_matches('"'))
-                }
-                Value::Map(entries) => {
-                    let entries = entries.iter().map(|(key, value)| (quoted(key), quoted(value)));
-                    writeln!(text, "  {name} = {{\n{}  }}", aligned(entries.collect()))
-                }
-                Value::Objects(objects) => {
-                    let object = |fields: &[(&str, i64)]| {
-                        let fields = fields.iter().map(|(name, number)| format!("{name} = {number}"));
-                        format!("{{ {} }}", fields.collect::<Vec<_>>().join(", "))
-                    };
-                    let entries = objects.iter().map(|(key, fields)| (quoted(key), object(fields)));
-                    writeln!(text, "  {name} = {{\n{}  }}", aligned(entries.collect()))
-                }
-            };
+            let width = if value.has_entries() { 0 } else { width };
+            let _ = writeln!(text, "  {name:width$} = {}", value.written());
         }
         text += "}\n";
         if !self.text.is_empty() {
@@ -120,10 +136,26 @@ impl Document {
     }
 }
 
-/// Entries of a map, a line each.
-fn aligned(entries: Vec<(String, String)>) -> String {
+/// A map with a line for each entry.
+fn aligned(entries: impl Iterator<Item = (String, String)>) -> String {
+    let entries: Vec<(String, String)> = entries.collect();
     let width = entries.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
-    entries.iter().map(|(key, value)| format!("    {key:width$} = {value}\n")).collect()
+    let lines: String = entries.iter().map(|(key, value)| format!("    {key:width$} = {value}\n")).collect();
+    format!("{{\n{lines}  }}")
+}
+
+/// A map in one line.
+fn in_a_line(entries: impl Iterator<Item = String>) -> String {
+    let entries: Vec<String> = entries.collect();
+    if entries.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", entries.join(", ")) }
+}
+
+/// Text with its lines as they are, where that reads back as the same text.
+fn as_lines(text: &str) -> Option<String> {
+    let is_plain = text.ends_with('\n')
+        && !text.contains(|letter: char| letter.is_control() && !matches!(letter, '\n' | '\t'))
+        && !["${", "%{", "EOT"].iter().any(|special| text.contains(special));
+    is_plain.then(|| format!("<<EOT\n{text}EOT"))
 }
 
 /// A name that begins with a letter or an underscore, of letters, digits, `_` and `-`.
@@ -214,6 +246,15 @@ import {
   other    = "default/*"
 "#;
         assert!(text.contains(lines), "{text}");
+    }
+
+    #[test]
+    fn a_file_keeps_its_lines_where_that_changes_nothing_of_it() {
+        let written = |text: &str| Value::File(text.to_owned()).written();
+        assert_eq!(written("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
+        for other in ["no end", "a\r\n", "${x}\n", "a\nEOT\nb\n"] {
+            assert_eq!(written(other), quoted(other));
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `meridian export`: what is on the bus, in the form of another tool, which manages it from then on.
 
+mod billing;
 mod groups;
 mod hcl;
 
@@ -9,6 +10,7 @@ use meridian_sdk::Admin;
 use meridian_sdk::v1::RegionRetention;
 use meridian_types::TenantName;
 
+use self::billing::add_billing;
 use self::groups::add_groups;
 use self::hcl::{Block, Document, Value};
 use crate::exit::{Exit, Failure, Outcome};
@@ -18,11 +20,11 @@ use crate::{human, near, output};
 /// `meridian export`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// As Terraform's configuration: a resource for each tenant, stream, consumer group, work queue, service account and grant, and a block
-    /// that imports it.
+    /// As Terraform's configuration: a resource for each tenant, stream, consumer group, work queue, service account, grant, rate card,
+    /// organisation, budget and quota, and a block that imports it.
     #[arg(long, required = true)]
     hcl: bool,
-    /// Only this tenant's streams, and grants for them.
+    /// Only this tenant's streams, grants for them, and its quota.
     #[arg(long, value_name = "TENANT")]
     tenant: Option<TenantName>,
     /// The region that the provider talks to: with it, where there are several, also the groups and queues that it has for itself.
@@ -90,6 +92,7 @@ pub async fn run(args: Args) -> Outcome {
         let name = format!("{}_{role}_{resource}", principal.trim_start_matches("service:"));
         document.add("meridian_grant", &name, &format!("{principal} {role} {resource}"), block);
     }
+    add_billing(&mut document, args.tenant.as_ref(), &admin).await?;
     output::text(&document.text())?;
     Ok(Exit::Ok)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Trace};
+use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
 use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -26,6 +26,8 @@ use crate::{human, near, output};
 const ELSEWHERE: &str = "\
 a region takes events only while most of its nodes run: `meridian node list` shows them. Start those that are down, or publish in another \
 region: --region NAME, or --endpoint with the address of a node there";
+/// What to do where a quota lets nothing pass.
+const QUOTA: &str = "a quota holds it back: `meridian quota list` shows it. Have it raised, or wait for longer with --timeout";
 /// How long a signal waits for what is under way.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -243,9 +245,12 @@ async fn open(
     }
 }
 
-/// Where no node takes anything, others may.
+/// Where no node takes anything, others may; but not if it is a quota that has outlasted the publisher's patience.
 fn with_advice(mut failure: Failure) -> Failure {
-    if failure.exit == Exit::Unreachable {
+    if failure.exit == Exit::Unreachable && failure.message.contains(Reason::QuotaExceeded.as_str()) {
+        failure.exit = Exit::Refused;
+        failure.message += &format!("\n{QUOTA}");
+    } else if failure.exit == Exit::Unreachable {
         failure.message += &format!("\n{ELSEWHERE}");
     }
     failure
@@ -448,6 +453,19 @@ mod tests {
                 failure.message
             );
         }
+    }
+
+    #[test]
+    fn no_node_is_blamed_for_a_quota() {
+        let stalled = PublishError::Stalled {
+            waited: Duration::from_secs(5),
+            events: 1,
+            sent: 1,
+            last: meridian_sdk::ApiError::new(Reason::QuotaExceeded, "it allows nothing").to_string(),
+            stored: meridian_sdk::Stored::No,
+        };
+        let failure = outcome("x", Some(&(1, stalled)), End::Failed, "so far").unwrap_err();
+        assert!(failure.exit == Exit::Refused && failure.message.ends_with(QUOTA), "{failure:?}");
     }
 
     #[test]

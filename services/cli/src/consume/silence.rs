@@ -1,0 +1,71 @@
+//! Why a reader that is to catch up has got nothing for so long: a quota, or a region without a majority.
+
+use std::time::Duration;
+
+use meridian_sdk::{Client, SdkError, v1};
+
+use crate::exit::{Exit, Failure};
+use crate::{human, near};
+
+/// The limits that readers wait for.
+const OF_READERS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
+
+/// Asks for the quotas of the reader's tenant and its own, as far as it may see them.
+pub(super) async fn why(client: &Client, waited: Duration) -> Failure {
+    let quotas = async {
+        let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
+        let mut all = admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
+        let principal = admin.who_am_i().await?.principal;
+        if !principal.is_empty() {
+            all.extend(
+                admin.list_quotas(v1::ListQuotasRequest { principal, ..Default::default() }).await?.quotas,
+            );
+        }
+        Ok::<_, SdkError>(all)
+    };
+    let quotas = tokio::time::timeout(near::ANSWER_WITHIN, Box::pin(quotas)).await;
+    told(&quotas.ok().and_then(Result::ok).unwrap_or_default(), waited)
+}
+
+fn told(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
+    let reached = quotas.iter().find_map(|standing| {
+        let limit = standing.reached.iter().find(|limit| OF_READERS.contains(&limit.as_str()))?;
+        let v1::Quota { tenant, principal, .. } = standing.quota.as_ref()?;
+        let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
+        Some(human::plain(&format!("{subject} is at its quota ({limit})")))
+    });
+    let (exit, why) = match reached {
+        Some(reached) => {
+            (Exit::Refused, format!("as {reached}: see `meridian quota list`, or wait for longer with --timeout"))
+        }
+        // A node whose region has no majority reads out what it holds, and can't tell whether that is all.
+        None => (
+            Exit::Unreachable,
+            "and no node knows whether this is all: see `meridian node list` for nodes that are down, or ask whether the tenant has a \
+             quota on egress"
+                .to_owned(),
+        ),
+    };
+    let message =
+        format!("no event came for {}, {why}; --print-cursor prints where to go on", human::time(waited));
+    Failure { exit, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_limit_that_readers_wait_for_is_blamed() {
+        let said = |limit: &str| {
+            let quota = Some(v1::Quota { tenant: "shop".into(), ..Default::default() });
+            told(
+                &[v1::QuotaStanding { quota, used: None, reached: vec![limit.into()] }],
+                Duration::from_secs(5),
+            )
+        };
+        let slowed = said("egress_bytes_per_second");
+        assert!(slowed.message.contains("tenant:shop is at its quota (egress_"), "{slowed:?}");
+        assert_eq!([slowed.exit, said("streams").exit], [Exit::Refused, Exit::Unreachable]);
+    }
+}

@@ -1,0 +1,176 @@
+//! `meridian sink`: carries sealed usage and invoices to the systems that a file names.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use meridian_sdk::Client;
+use meridian_sinks::{Config, News, Pace, SinkError, Source as _, Standing};
+use meridian_types::TenantName;
+use serde_json::json;
+
+use crate::exit::{Exit, Failure, Outcome};
+use crate::human::{self, plain};
+use crate::signals::Signals;
+use crate::table::Column::{Number, Text};
+use crate::target::Anywhere;
+use crate::{moment, output, table};
+
+/// What is done with sinks.
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Send each sealed window's usage, each adjustment, invoice and credit note, and go on with what comes, until Ctrl-C. Run again, it goes on
+    /// where it was.
+    Run {
+        /// End once all is sent that the region holds now. Exit code 1: records are set aside; 4: a sink has failed for --timeout.
+        #[arg(long)]
+        once: bool,
+        #[command(flatten)]
+        sinks: Sinks,
+    },
+    /// Try the file, the secrets and the connections, and send no usage. Exit code 1: a sink would not work.
+    Check(Sinks),
+    /// How far each sink is, and what holds it up. Exit code 1: one fails, or has records set aside.
+    Status {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        sinks: Sinks,
+    },
+}
+
+/// Which sinks, of which cluster.
+#[derive(Debug, clap::Args)]
+pub struct Sinks {
+    /// The file that names the sinks.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Give up if no node answers for so long. A run that has begun, and has no --once, never gives up.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    timeout: Duration,
+    #[command(flatten)]
+    whom: Anywhere,
+}
+
+impl Sinks {
+    fn client(&self) -> Result<Client, Failure> {
+        self.whom.client_of(TenantName::system(), self.timeout)
+    }
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Run { once, sinks } => Box::pin(carry(&sinks, once)).await,
+        Command::Check(sinks) => Box::pin(check(&sinks)).await,
+        Command::Status { json, sinks } => Box::pin(status(&sinks, json)).await,
+    }
+}
+
+async fn carry(sinks: &Sinks, once: bool) -> Outcome {
+    let (config, client) = (Config::read(&sinks.config)?, sinks.client()?);
+    let signals = Signals::listen()?;
+    let pace = Pace { once: once.then_some(sinks.timeout), ..Pace::default() };
+    let failed = tokio::select! {
+        failed = Box::pin(meridian_sinks::run(&config, &client, pace, &tell)) => failed?,
+        // What runs until it is told to end has not failed then.
+        exit = signals.wait() => return Ok(if once { exit } else { Exit::Ok }),
+    };
+    let mut exit = show(&meridian_sinks::status(&config, None)?, false)?;
+    for (sink, error) in failed {
+        let failure = Failure::from(error);
+        eprintln!(
+            "meridian: sink {sink} is not through, and the next run goes on there: {}",
+            failure.message
+        );
+        exit = failure.exit;
+    }
+    Ok(exit)
+}
+
+fn tell(sink: &str, news: News) {
+    let text = match news {
+        News::Failed { why, again_in } => format!("{why}; trying again in {}", human::time(again_in)),
+        News::Recovered => "it works again".to_owned(),
+        News::SetAside { records, first, why } => {
+            format!(
+                "{} set aside until the next run, first {first}: {why}",
+                human::counted(records as u64, "record")
+            )
+        }
+        News::Note(note) => note,
+    };
+    eprintln!("meridian: sink {sink}: {}", plain(&text));
+}
+
+async fn check(sinks: &Sinks) -> Outcome {
+    let checked = meridian_sinks::check(&Config::read(&sinks.config)?, &sinks.client()?).await?;
+    let rows = checked.iter().map(|checked| match &checked.found {
+        Ok(found) => vec![checked.sink.clone(), "yes".to_owned(), found.clone()],
+        Err(why) => vec![checked.sink.clone(), "NO".to_owned(), why.clone()],
+    });
+    output::text(table::page(&[Text("sink"), Text("works"), Text("found")], rows).text())?;
+    Ok(if checked.iter().all(|checked| checked.found.is_ok()) { Exit::Ok } else { Exit::NotSo })
+}
+
+async fn status(sinks: &Sinks, json: bool) -> Outcome {
+    let config = Config::read(&sinks.config)?;
+    // The files say most of it, also while the cluster is away.
+    let held = async { Ok::<_, Failure>(sinks.client()?.held().await?) }.await;
+    let held = held.inspect_err(|failure| {
+        eprintln!("meridian: how far the sinks are behind is not known: {}", failure.message)
+    });
+    show(&meridian_sinks::status(&config, held.ok().as_ref())?, json)
+}
+
+fn show(all: &[Standing], json: bool) -> Outcome {
+    let is_well = all.iter().all(|sink| sink.trouble.is_none() && sink.set_aside == 0);
+    let exit = if is_well { Exit::Ok } else { Exit::NotSo };
+    if json {
+        return output::json(&json!({ "sinks": all })).map(|()| exit);
+    }
+    let columns = [
+        Text("sink"),
+        Text("kind"),
+        Text("through"),
+        Number("behind"),
+        Number("sent"),
+        Number("passed over"),
+        Number("set aside"),
+    ];
+    let rows = all.iter().map(|sink| {
+        let through = sink.through.map(|through| moment::text(through.0)).unwrap_or_default();
+        let behind = sink.frames_behind.map(human::count).unwrap_or_default();
+        let counts = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
+        [sink.name.clone(), sink.kind.clone(), through, behind].into_iter().chain(counts).collect()
+    });
+    let mut page = table::page(&columns, rows);
+    for Standing { name, trouble, set_aside, refused_file, .. } in all {
+        if let Some(trouble) = trouble {
+            page.line(format_args!(
+                "{name} fails since {}: {}",
+                moment::text(trouble.since.0),
+                plain(&trouble.why)
+            ));
+        }
+        if *set_aside > 0 {
+            let file = refused_file.display();
+            page.line(format_args!(
+                "{name}: {file} says what was refused, and why; each run tries that again first"
+            ));
+        }
+    }
+    output::text(page.text()).map(|()| exit)
+}
+
+impl From<SinkError> for Failure {
+    fn from(error: SinkError) -> Self {
+        match error {
+            SinkError::Client(error) => error.into(),
+            SinkError::Consume(error) => error.into(),
+            SinkError::Input(message) => Self::input(plain(&message)),
+            SinkError::Lacking(message) => Self { exit: Exit::Refused, message },
+            SinkError::GivenUp(message) => Self { exit: Exit::Unreachable, message: plain(&message) },
+        }
+    }
+}

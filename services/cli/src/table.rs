@@ -1,0 +1,58 @@
+//! Tables whose columns are as wide as what stands in them. A cell may be anybody's text. Pure.
+
+use crate::human;
+use crate::output::Page;
+
+/// A column, by its heading.
+#[derive(Clone, Copy)]
+pub enum Column<'a> {
+    /// Words, to the left.
+    Text(&'a str),
+    /// Numbers, to the right.
+    Number(&'a str),
+}
+
+/// Adds a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
+pub fn add(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
+    let shown = |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::plain(cell) };
+    let head = columns.iter().map(|(Column::Text(name) | Column::Number(name))| shown(&name.to_uppercase()));
+    let mut lines: Vec<Vec<String>> = vec![head.collect()];
+    lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| shown(cell)).collect()));
+    let width = |at: usize| lines.iter().filter_map(|line| Some(line.get(at)?.chars().count())).max();
+    let widths: Vec<usize> = (0..columns.len()).map(|at| width(at).unwrap_or(0)).collect();
+    for line in &lines {
+        let cells = line.iter().zip(columns).zip(&widths).map(|((cell, column), width)| {
+            let gap = " ".repeat(width - cell.chars().count());
+            match column {
+                Column::Text(_) => format!("{cell}{gap}"),
+                Column::Number(_) => format!("{gap}{cell}"),
+            }
+        });
+        page.line(cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+}
+
+/// A page that is one table.
+pub fn page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> Page {
+    let mut page = Page::default();
+    add(&mut page, columns, rows);
+    page
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Column::{Number, Text};
+    use super::*;
+
+    #[test]
+    fn columns_stand_below_each_other_and_text_stays_text() {
+        let rows = [["größer", "1.50", ""], ["a\u{1b}[2J\n", "100.00", "x"]];
+        let page =
+            page(&[Text("team"), Number("cost"), Text("note")], rows.map(|row| row.map(String::from).into()));
+        let expected = r"TEAM            COST  NOTE
+größer          1.50  -
+a\u{1b}[2J\n  100.00  x
+";
+        assert_eq!(page.text(), expected);
+    }
+}

@@ -9,6 +9,8 @@ import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 
 const READY_WITHIN = 200_000;
+/** For a machine on which not every free port may be taken. */
+const BASE_PORT = process.env.MERIDIAN_BASE_PORT;
 
 interface NodeEntry {
   id: number;
@@ -63,6 +65,7 @@ export class LiveWorld {
       String(nodes),
       '--processes',
       '--until-stdin-ends',
+      ...(BASE_PORT === undefined ? [] : ['--base-port', BASE_PORT]),
     ];
     const dev = spawn(binary, secure ? [...args, '--secure'] : args, { stdio: ['pipe', 'pipe', 'pipe'] });
     const log: string[] = [];
@@ -98,6 +101,14 @@ export class LiveWorld {
     );
     if (file === undefined) throw new Error('the world has no owner.key');
     return readFileSync(join(this.folder, file), 'utf8').trim();
+  }
+
+  /** Runs a command as the world's owner, and gives what it prints. */
+  run(words: readonly string[], input = ''): string {
+    const env = { ...process.env, MERIDIAN_CLUSTER: join(this.folder, 'cluster.json') };
+    const done = spawnSync(process.env.MERIDIAN_BIN ?? '', words, { env, input, encoding: 'utf8' });
+    if (done.status !== 0) throw new Error(`meridian ${words.join(' ')}: ${done.stderr}`);
+    return done.stdout;
   }
 
   /** Ends the processes of a region's nodes as a power cut would: all, or so many of the last ones. */

@@ -3,6 +3,7 @@
 import { createRouter } from '@tanstack/react-router';
 import { accessRoutes } from './access/routes';
 import { rootRoute } from './app/root-route';
+import { billingRoutes } from './billing/routes';
 import { nodeRoute } from './node/routes';
 import { regionRoute } from './region/routes';
 import { streamsRoutes } from './streams/routes';
@@ -14,6 +15,7 @@ const routeTree = rootRoute.addChildren([
   nodeRoute,
   ...streamsRoutes,
   ...accessRoutes,
+  billingRoutes,
 ]);
 
 export const router = createRouter({ routeTree, defaultPreload: 'intent', scrollRestoration: true });

@@ -33,5 +33,7 @@ test('what nobody can be, and nothing can be granted on, is said before a node s
   }
   expect(resourceError('a/b@c', 'consumer')).toBeUndefined();
   expect(resourceError('a/b@c', 'publisher')).toContain('viewer or consumer');
+  expect(resourceError('cluster', 'billing')).toBeUndefined();
+  expect(resourceError('shop/*', 'billing')).toContain('cluster alone');
   expect([isRole('owner'), isRole('toString')]).toEqual([true, false]);
 });

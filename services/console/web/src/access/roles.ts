@@ -7,6 +7,7 @@ export const PERMISSIONS = [
   'manage-streams',
   'operate',
   'manage-access',
+  'manage-billing',
   'audit',
 ] as const;
 
@@ -19,6 +20,7 @@ export const ROLES = {
   developer: 'publishes, reads; creates, changes and deletes streams',
   operator: 'sees everything; nodes, shards, regions; no events but those of the audit stream',
   auditor: 'sees, and reads the audit stream',
+  billing: 'sees everything; organisations, quotas, prices and invoices; on cluster alone',
   owner: 'everything, and grants it to others',
 } as const;
 
@@ -42,6 +44,7 @@ export const RESOURCES = 'cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or TE
 /** What is wrong with what a grant is for, of this role if it is given. */
 export function resourceError(resource: string, role?: Role): string | undefined {
   if (resource === '' || resource === 'cluster') return undefined;
+  if (role === 'billing') return 'The role billing is granted on cluster alone.';
   if (!/^[\w][\w.-]*\/(\*|[\w][\w.-]*(\*|@[\w][\w.-]*)?)$/.test(resource)) return `Write ${RESOURCES}`;
   const isRead = role === undefined || role === 'viewer' || role === 'consumer';
   return isRead || !resource.includes('@') ? undefined : 'A single group takes viewer or consumer.';

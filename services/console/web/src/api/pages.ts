@@ -13,7 +13,7 @@ import { useCallback, useEffect, useMemo } from 'react';
 import { useBackend } from './backend';
 import { call } from './calls';
 import { useSession } from './session';
-import { explain, type Trouble } from './trouble';
+import { explain, isFinal, type Trouble } from './trouble';
 
 export interface Page<Row> {
   rows: readonly Row[];
@@ -42,6 +42,9 @@ interface PagesOptions {
   enabled?: boolean | undefined;
   /** Read all pages, one after the other. */
   all?: boolean | undefined;
+  /** Read it again after so many milliseconds, as long as it is one page. */
+  every?: number | undefined;
+  timeoutMs?: number | undefined;
 }
 
 /** `ask` makes a page's question from its token, and `read` takes the answer apart. Neither may depend on anything but `ask`'s answer. */
@@ -49,7 +52,7 @@ export function usePages<I extends DescMessage, O extends DescMessage, Row>(
   method: DescMethodUnary<I, O>,
   ask: (pageToken: string) => MessageInitShape<I>,
   read: (answer: MessageShape<O>) => Page<Row>,
-  { enabled = true, all = false }: PagesOptions = {},
+  { enabled = true, all = false, every, timeoutMs }: PagesOptions = {},
 ): Pages<Row> {
   const { transport } = useBackend();
   const { mayAsk } = useSession();
@@ -60,11 +63,14 @@ export function usePages<I extends DescMessage, O extends DescMessage, Row>(
       'pages',
       toJsonString(method.input, create(method.input, ask(''))),
     ],
-    queryFn: async ({ pageParam, signal }) => read(await call(transport, method, ask(pageParam), { signal })),
+    queryFn: async ({ pageParam, signal }) =>
+      read(await call(transport, method, ask(pageParam), { signal, timeoutMs })),
     initialPageParam: '',
     getNextPageParam: ({ next }: Page<Row>) => (next === '' ? undefined : next),
     placeholderData: keepPreviousData,
     enabled: enabled && mayAsk,
+    refetchInterval: ({ state }) =>
+      every === undefined || isFinal(state.error) || (state.data?.pages.length ?? 0) > 1 ? false : every,
   });
   const { data, hasNextPage, isFetching, isError, fetchNextPage } = query;
   const more = useCallback(() => {

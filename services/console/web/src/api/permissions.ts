@@ -10,6 +10,7 @@ export type Permission =
   | 'manage-streams'
   | 'operate'
   | 'manage-access'
+  | 'manage-billing'
   | 'audit';
 
 /** Whether the caller may do something on `cluster`, `TENANT/*` or `TENANT/STREAM`. Undefined until that is known. */

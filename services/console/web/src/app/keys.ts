@@ -1,6 +1,6 @@
 // What keys mean.
 
-const PAGES = { w: '/', s: '/streams', a: '/access', n: '/node' } as const;
+const PAGES = { w: '/', s: '/streams', b: '/billing', a: '/access', n: '/node' } as const;
 
 export type KeyAction = 'search' | 'help' | (typeof PAGES)[keyof typeof PAGES];
 

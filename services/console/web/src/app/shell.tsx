@@ -78,6 +78,7 @@ function Header({ session, onLogout }: { session: Session; onLogout: () => void 
             </Link>
           )}
           <Link to="/streams">Streams</Link>
+          <Link to="/billing">Billing</Link>
           <Link to="/access">Access</Link>
           {!isBarred && <Link to="/node">This node</Link>}
         </nav>

@@ -64,6 +64,7 @@ const ROWS = [
   ['/', 'search'],
   ['g w', 'World'],
   ['g s', 'Streams'],
+  ['g b', 'Billing'],
   ['g a', 'Access'],
   ['g n', 'This node'],
   ['?', 'this list'],

@@ -36,6 +36,11 @@ export function timeOf(text: string): bigint | undefined {
   return read(text, TIMES);
 }
 
+/** Reads a size, as `10GiB`, in bytes; undefined: it is none. */
+export function sizeOf(text: string): bigint | undefined {
+  return read(text, SIZES);
+}
+
 /** Reads both, which must be right. */
 export function retentionOf(age: string, size: string): Retention {
   const ms = age.trim() === FOREVER ? NO_BOUND : read(age, TIMES);

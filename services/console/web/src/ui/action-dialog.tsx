@@ -18,6 +18,7 @@ interface ActionDialogProps {
   confirm?: string | undefined;
   /** False: something is missing, or it would be refused. */
   isReady?: boolean;
+  wide?: boolean;
   /** What is done, and how that goes. */
   act: Pick<Act<never, never>, 'isBusy' | 'trouble'>;
   onRun: () => void;
@@ -34,6 +35,7 @@ export function ActionDialog(props: ActionDialogProps) {
     input,
     confirm,
     isReady = true,
+    wide = false,
     act: { isBusy, trouble },
     onRun,
     onClose,
@@ -46,7 +48,7 @@ export function ActionDialog(props: ActionDialogProps) {
     if (isReady && isSure && !isBusy) onRun();
   };
   return (
-    <Dialog title={title} onClose={onClose}>
+    <Dialog title={title} wide={wide} onClose={onClose}>
       <form className="stack" onSubmit={submit}>
         {children}
         {command !== undefined && (

@@ -1,0 +1,283 @@
+// From nothing to a proven invoice, in a browser, against a world with windows of a second. Each test goes on from the one before.
+
+import { readFileSync } from 'node:fs';
+import type { Browser, Locator, Page } from 'playwright-core';
+import { afterAll, beforeAll, expect, test } from 'vitest';
+import { barriers, launch, open, picture } from './browser';
+import { LiveWorld } from './live-world';
+
+const CARD = `currency = "EUR"
+
+[[period]]
+from = 2020-01-01
+
+[[period.price]]
+meter = "ingress"
+unit = "KiB"
+free = 1
+price = 0.05
+`;
+/** It has to stay text. */
+const DISPLAY_NAME = 'Acme <b>& Söhne</b>';
+const EVENTS = Array.from({ length: 2000 }, (_, at) => `${(at * 2_654_435_761) % 2 ** 32}\n`).join('');
+const SOON = { timeout: 60_000 };
+
+let browser: Browser;
+let world: LiveWorld;
+let page: Page;
+let errors: string[];
+
+const button = (name: string) => page.getByRole('button', { name, exact: true });
+const link = (name: string) => page.getByRole('link', { name, exact: true });
+const dialog = () => page.getByRole('dialog');
+const field = (label: string) => dialog().getByLabel(label, { exact: true });
+const row = (text: string) => page.getByRole('row').filter({ hasText: text });
+const fact = (name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
+const tabs = () => page.getByRole('navigation', { name: 'Of billing' }).getByRole('link');
+const tab = (name: string) => tabs().filter({ hasText: name }).click();
+
+async function confirm(word: string, verb: string): Promise<void> {
+  await dialog().getByLabel('This cannot be undone').fill(word);
+  await button(verb).click();
+}
+
+async function look(name: string): Promise<void> {
+  expect(await barriers(page)).toEqual([]);
+  await picture(page, `billing-${name}`);
+}
+
+async function logIn(key: string): Promise<void> {
+  await page.getByLabel('API key').fill(key);
+  await button('Log in').click();
+}
+
+async function become(principal: string): Promise<void> {
+  const key = /mk_\S+/.exec(world.run(['api-key', 'create', principal]))?.[0] ?? '';
+  await button('Log out').click();
+  await logIn(key);
+}
+
+beforeAll(async () => {
+  [browser, world] = await Promise.all([launch(), LiveWorld.start({ regions: ['us', 'eu'], secure: true })]);
+  ({ page, errors } = await open(browser, `${world.console}/billing`));
+  await logIn(world.ownersKey());
+});
+
+afterAll(async () => {
+  await browser?.close();
+  await world?.end();
+});
+
+test('metering is begun, and a rate card is refused at its line, mended and applied', async () => {
+  await button('Begin metering…').click();
+  await field('Window').fill('1s');
+  await confirm('meter', 'Begin');
+  await page.getByText('What is sealed').waitFor();
+
+  await tab('Rate cards');
+  await button('New rate card…').click();
+  await field('Name').fill('list');
+  await field('Text').fill(CARD.replace('ingress', 'joy'));
+  await button('Check it').click();
+  await dialog().getByText('BAD_RATE_CARD').waitFor();
+  await dialog().getByText('Line 7: meter = "joy"').waitFor();
+  await look('card-refused');
+  const buffer = Buffer.from(CARD.replace('0.05', '0.04'));
+  await field('From a file').setInputFiles({ name: 'list.toml', mimeType: 'text/plain', buffer });
+  await expect.poll(() => field('Text').inputValue(), SOON).toContain('0.04');
+  await button('Apply it').click();
+  await button('Change…').click();
+  await field('Text').fill(CARD);
+  await button('Apply it').click();
+  await page.getByText('Version 2, the present one').waitFor();
+  await page.getByLabel('Version').selectOption('1');
+  await page.getByText('price = 0.04').waitFor();
+});
+
+test("an organisation is made, and a change does not overwrite somebody else's", async () => {
+  for (const tenant of ['shop', 'lab']) world.run(['tenant', 'create', tenant]);
+  await tab('Organisations');
+  await button('New organisation…').click();
+  await field('Name').fill('acme');
+  await field('Name on invoices').fill(DISPLAY_NAME);
+  await field('Rate card').selectOption('list');
+  await field('Tenants').fill('shop\nlab');
+  await field('Labels of tenants').fill('shop:team=web\nlab:team=data');
+  await look('new-organisation');
+  await button('Create it').click();
+  await link('acme').click();
+  await page.getByRole('heading', { name: DISPLAY_NAME }).waitFor();
+
+  await button('Change…').click();
+  await field('Owners').fill('user:ada@example.com');
+  world.run(['organisation', 'update', 'acme', '--label', 'cost-centre=4711']);
+  await button('Change it').click();
+  await dialog().getByText('VERSION_CONFLICT').waitFor();
+  await button('Begin anew with what it is now').click();
+  await field('Owners').fill('user:ada@example.com');
+  await button('Change it').click();
+  await fact('Owners').getByText('user:ada@example.com').waitFor();
+  expect(await fact('Labels').textContent()).toBe('cost-centre=4711');
+});
+
+test('what is published shows as usage and as spend, at an address that can be passed on', async () => {
+  for (const tenant of ['shop', 'lab']) {
+    world.run(['stream', 'create', 'orders', '--tenant', tenant]);
+    world.run(['publish', 'orders', '--tenant', tenant, '--file', '-', '--region', 'us'], EVENTS);
+  }
+  // All of it is booked once both regions have sealed a window that began afterwards.
+  const published = Date.now();
+  await tab('Usage');
+  await page.getByRole('checkbox', { name: 'region' }).click();
+  await page.getByRole('heading', { name: 'By tenant, region' }).waitFor();
+  const sealed = async () =>
+    Date.parse((await page.getByText('Sealed through').locator('time').getAttribute('title')) ?? '');
+  await expect.poll(sealed, SOON).toBeGreaterThan(published + 1000);
+  await page.reload();
+  await row('shop').filter({ hasText: 'eu' }).getByText(/KiB$/).waitFor();
+  await page.getByText('Ingress, by days of').waitFor();
+  await look('usage');
+
+  await tab('Spend');
+  await page.getByLabel('Split by').selectOption('label:team');
+  await row('web')
+    .getByText(/[1-9].* EUR/)
+    .waitFor();
+  await page.getByText('in a straight line').waitFor();
+  const total = await fact('Total').textContent();
+  expect(world.run(['cost'])).toContain(total?.replace(' EUR', ''));
+  await look('spend');
+});
+
+test('a quota is set, reached, changed and deleted', async () => {
+  await tab('Quotas');
+  await button('New quota…').click();
+  await field('Whose').fill('shop');
+  await field('Streams').fill('1');
+  await field('Egress').fill('10MiB');
+  await button('Set it').click();
+  await row('streams').getByText('100%').waitFor();
+  expect(() => world.run(['stream', 'create', 'more', '--tenant', 'shop'])).toThrow(/quota/i);
+  await look('quotas');
+  await button('Change quota of shop').first().click();
+  await field('Streams').fill('4');
+  await button('Set it').click();
+  await row('streams').getByText('25%').waitFor();
+  await button('Delete quota of shop').first().click();
+  await button('Delete it').click();
+  await page.getByText('Nothing that you may see is limited.').waitFor();
+});
+
+test('a draft is sealed, saved, replayed, followed to its frames and credited', async () => {
+  await tab('Invoices');
+  await link('Draft for acme').click();
+  await page.getByText('A draft: it grows with usage').waitFor();
+  const total = await fact('Total').textContent();
+  await button('Seal…').click();
+  await confirm(await field('Of the month').inputValue(), 'Seal');
+  await dialog().getByText('MONTH_OPEN').waitFor();
+  await dialog().getByRole('checkbox').check();
+  await button('Seal').click();
+  await link('INV-000001').click();
+  await page.waitForURL('**/invoices/INV-000001');
+  await page.getByText('Sealed early').waitFor();
+  expect(await fact('Total').textContent()).toBe(total);
+
+  for (const [format, part] of Object.entries({
+    PDF: '%PDF-',
+    CSV: 'ingress',
+    FOCUS: 'BilledCost',
+    HTML: '&lt;b&gt;',
+  })) {
+    const [file] = await Promise.all([
+      page.waitForEvent('download'),
+      button(`Download as ${format}`).click(),
+    ]);
+    expect(file.suggestedFilename()).toContain('INV-000001');
+    expect(readFileSync(await file.path(), 'latin1')).toContain(part);
+  }
+  await button('Replay').click();
+  await page.getByText('The same bytes').waitFor();
+  await look('invoice');
+  await button('Frames of line 1').click();
+  await dialog().getByText('what the line bills').waitFor();
+  await dialog()
+    .getByText(/partition \d+/)
+    .first()
+    .waitFor();
+  await page.keyboard.press('Escape');
+
+  await button('Credit note…').click();
+  await field('Amount').fill('0.10');
+  await field('Reason').fill('Goodwill');
+  await confirm('INV-000001', 'Issue it');
+  await page.getByRole('heading', { name: 'Credit note CN-000001' }).waitFor();
+  expect(await fact('Total').textContent()).toBe('-0.10 EUR');
+  await tab('Invoices');
+  await row('CN-000001').waitFor();
+
+  await tab('Reconciliation');
+  await page.getByText('No alarm').waitFor();
+  await row('gateways').first().waitFor();
+  await look('reconciliation');
+});
+
+test("an organisation's owner reads its bills and keeps its budgets, and is offered nothing else", async () => {
+  await become('user:ada@example.com');
+  await page.getByText('This page is for those with the role billing').waitFor();
+  await tab('Budgets');
+  expect(await tabs().allTextContents()).not.toContain('Reconciliation');
+  await button('New budget…').click();
+  await field('Name').fill('web');
+  await field('Amount').fill('0.01');
+  await field('For tenants with these labels').fill('team=web');
+  await button('Create it').click();
+  await row('acme/web').getByText('100% reached').waitFor();
+  await look('budgets');
+  await button('Change budget acme/web').click();
+  await field('Amount').fill('9007199254740993.01');
+  await button('Change it').click();
+  await row('9,007,199,254,740,993.01 EUR').getByText('within it').waitFor();
+  await button('Delete budget acme/web').click();
+  await button('Delete it').click();
+  await page.getByText('There is none.').waitFor();
+
+  await tab('Invoices');
+  await link('INV-000001').click();
+  await fact('Left after them').waitFor();
+  expect(await button('Credit note…').count()).toBe(0);
+  await link('list, version 2').click();
+  await page.getByText('price = 0.05').waitFor();
+  expect(await button('Change…').count()).toBe(0);
+});
+
+test("a tenant's viewer sees its usage, and no other's, nor any price", async () => {
+  world.run(['grant', 'create', 'user:bob@example.com', 'viewer', 'lab/*']);
+  await become('user:bob@example.com');
+  await page.getByText('This page is for the owners of an organisation').waitFor();
+  expect(await tabs().allTextContents()).toEqual(['Usage', 'Quotas']);
+  await tab('Usage');
+  await row('lab').waitFor();
+  expect(await row('shop').count()).toBe(0);
+  await page.setViewportSize({ width: 360, height: 800 });
+  expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(360);
+});
+
+test('the role billing deletes an organisation, whose invoices stay, and then its card', async () => {
+  world.run(['grant', 'create', 'user:cy@example.com', 'billing', 'cluster']);
+  await become('user:cy@example.com');
+  await tab('Organisations');
+  await link('acme').click();
+  await button('Delete…').click();
+  await dialog().getByRole('checkbox').check();
+  await confirm('acme', 'Delete it for ever');
+  await page.getByText('There is none. An organisation').waitFor();
+  await tab('Rate cards');
+  await link('list').click();
+  await button('Delete…').click();
+  await confirm('list', 'Delete it for ever');
+  await page.getByText('There is none. A rate card').waitFor();
+  await tab('Invoices');
+  await link('INV-000001').waitFor();
+  expect(errors).toEqual([]);
+});

@@ -1,0 +1,126 @@
+import { useNavigate } from '@tanstack/react-router';
+import { useState } from 'react';
+import { useAct, useRead } from '../api/calls';
+import type { RateCard } from '../gen/meridian/v1/terms_pb';
+import { nameError } from '../streams/settings';
+import { ActionDialog } from '../ui/action-dialog';
+import { Field } from '../ui/field';
+import { State } from '../ui/state';
+import { TextField } from '../ui/text-field';
+import { TroubleNote } from '../ui/trouble-note';
+import { LinesField } from './parts';
+import { BILLING } from './reads';
+
+const MOST_BYTES = 64 * 1024;
+const EXAMPLE = `currency = "EUR"
+
+[[period]]
+from = 2026-01-01
+
+[[period.price]]
+meter = "ingress"
+unit = "GiB"
+price = 0.05
+`;
+
+/** Gives a rate card a text, typed or from a file. A node says what is wrong with it. */
+export function CardDialog({ before, onClose }: { before?: RateCard; onClose: () => void }) {
+  const apply = useAct(BILLING.putRateCard);
+  const check = useAct(BILLING.putRateCard);
+  const navigate = useNavigate();
+  const [name, setName] = useState(before?.name ?? '');
+  const [text, setText] = useState(before?.text ?? EXAMPLE);
+  const [fileError, setFileError] = useState<string>();
+  const [checked, setChecked] = useState<string>();
+  const isReady = name !== '' && nameError(name) === undefined && text.trim() !== '';
+  const known = useRead(BILLING.listRateCards, { name }, { enabled: isReady }).data?.rateCards[0];
+  const forget = () => {
+    apply.reset();
+    check.reset();
+    setChecked(undefined);
+  };
+  const write = (to: string) => {
+    forget();
+    setFileError(undefined);
+    setText(to);
+  };
+  const load = (file: File | undefined) => {
+    if (file === undefined) return;
+    if (file.size > MOST_BYTES) setFileError('A rate card has 64 KiB at most.');
+    else file.text().then(write, () => setFileError('It cannot be read.'));
+  };
+  const tryIt = () => {
+    forget();
+    check.run({ name, text, dryRun: true }, ({ changed, rateCard }) =>
+      setChecked(
+        changed
+          ? `It would be version ${rateCard?.version}, in ${rateCard?.currency}.`
+          : 'The card has this text already.',
+      ),
+    );
+  };
+  const run = () => {
+    forget();
+    apply.run({ name, text }, () => void navigate({ to: '/billing/cards/$name', params: { name } }));
+  };
+  const line = /\bline (\d+): /.exec((apply.trouble ?? check.trouble)?.message ?? '')?.[1];
+  const wrong = line === undefined ? undefined : `Line ${line}: ${text.split('\n')[Number(line) - 1] ?? ''}`;
+  return (
+    <ActionDialog
+      title={before ? `Change rate card ${name}` : 'New rate card'}
+      verb="Apply it"
+      wide
+      command={isReady ? ['rate-card', 'apply', name, `${name}.toml`] : undefined}
+      isReady={isReady}
+      act={apply}
+      onRun={run}
+      onClose={onClose}
+    >
+      <div className="fields">
+        {before === undefined && (
+          <TextField
+            label="Name"
+            error={nameError(name)}
+            isRequired
+            value={name}
+            onChange={(to) => {
+              forget();
+              setName(to);
+            }}
+          />
+        )}
+        <Field label="From a file" error={fileError}>
+          {(control) => (
+            <input
+              {...control}
+              type="file"
+              accept=".toml,text/plain"
+              onChange={(event) => load(event.target.files?.[0])}
+            />
+          )}
+        </Field>
+      </div>
+      <LinesField
+        label="Text"
+        hint="In TOML. Prices of months that are billed cannot change: add a period."
+        error={wrong}
+        rows={14}
+        value={text}
+        onChange={write}
+      />
+      {known !== undefined && (
+        <p>
+          This takes the place of version {String(known.version)} of {name}, in all months that are not billed
+          yet.
+        </p>
+      )}
+      <div className="row">
+        <button type="button" disabled={!isReady} onClick={tryIt}>
+          Check it
+        </button>
+        <span role="status">{checked !== undefined && <State tone="good">{checked}</State>}</span>
+      </div>
+      <TroubleNote trouble={check.trouble} />
+    </ActionDialog>
+  );
+}

@@ -1,0 +1,53 @@
+import { expect, test } from 'vitest';
+import { formOf, NO_TERMS, readTerms, readThresholds, type Terms, type TermsForm, termsWords } from './forms';
+import { dimensionsOf, parseBilling } from './search';
+
+const ACME: Terms = {
+  displayName: 'Acme',
+  rateCard: 'list',
+  owners: ['user:ada@example.com'],
+  labels: { note: ' a=b ' },
+  tenants: [
+    { name: 'lab', labels: { team: 'data' } },
+    { name: 'shop', labels: { team: ' web' } },
+  ],
+};
+
+const changed = (to: Partial<TermsForm>) => readTerms({ ...formOf(ACME), ...to }, ACME);
+const wordsOf = (to: Partial<TermsForm>) => termsWords(ACME, changed(to).terms ?? NO_TERMS).join(' ');
+
+test('what nobody touches stays to the byte', () => {
+  expect(changed({}).terms).toEqual(ACME);
+  expect(wordsOf({ tenantLabels: 'lab:team=ml\nshop:team= web' })).toBe('--tenant-label lab:team=ml');
+});
+
+test('a change is the command that names it alone', () => {
+  expect(
+    wordsOf({ tenants: 'shop, till', owners: '', rateCard: '', displayName: '-A-', labels: 'a=1' }),
+  ).toBe(
+    '--display-name=-A- --no-rate-card --tenant till --remove-tenant lab --remove-owner user:ada@example.com --label a=1 --remove-label note',
+  );
+  expect(wordsOf({ tenantLabels: 'shop:team= web' })).toBe('--remove-tenant-label lab:team');
+});
+
+test('each field says what is wrong with it', () => {
+  const { terms, errors } = changed({ owners: 'ada', tenants: 'a/b', labels: 'x', tenantLabels: 'till:a=b' });
+  expect(terms).toBeUndefined();
+  expect(Object.keys(errors).sort()).toEqual(['labels', 'owners', 'tenantLabels', 'tenants']);
+  expect(changed({ tenantLabels: 'team=web' }).errors.tenantLabels).toContain('TENANT:KEY=VALUE');
+});
+
+test('thresholds rise, each once', () => {
+  expect(readThresholds('100%, 50 80,80')).toEqual([50, 80, 100]);
+  for (const bad of ['', '0', '1.5', 'half']) expect(readThresholds(bad), bad).toBeTypeOf('string');
+});
+
+test('what makes no sense in an address is left out', () => {
+  expect(
+    parseBilling({ month: '2026-13', line: 2 ** 32, version: -1, meter: 'joy', do: 'drop', tenant: 7 }),
+  ).toEqual({ tenant: '7' });
+  expect([dimensionsOf('region,day,tenant'), dimensionsOf('label:team')]).toEqual([
+    ['tenant', 'region'],
+    ['tenant'],
+  ]);
+});

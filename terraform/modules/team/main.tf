@@ -64,8 +64,24 @@ resource "meridian_tenant" "team" {
   }
 }
 
+resource "meridian_quota" "team" {
+  count = can(keys(var.team.quota)) ? 1 : 0
+
+  tenant                   = meridian_tenant.team.name
+  ingress_bytes_per_second = try(var.team.quota.ingress_bytes_per_second, null)
+  egress_bytes_per_second  = try(var.team.quota.egress_bytes_per_second, null)
+  requests_per_second      = try(var.team.quota.requests_per_second, null)
+  connections              = try(var.team.quota.connections, null)
+  streams                  = try(var.team.quota.streams, null)
+  partitions               = try(var.team.quota.partitions, null)
+  stored_bytes             = try(var.team.quota.stored_bytes, null)
+  mirrored_bytes           = try(var.team.quota.mirrored_bytes, null)
+}
+
 resource "meridian_stream" "team" {
   for_each = local.streams
+  # A quota that is raised makes room first.
+  depends_on = [meridian_quota.team]
 
   tenant              = meridian_tenant.team.name
   name                = each.key

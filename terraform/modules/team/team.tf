@@ -5,6 +5,7 @@ locals {
     streams  = ["partitions", "labels", "deletion_protection", "retention_ms", "retention_bytes", "region_retention", "min_regions", "publishers", "readers", "groups"]
     services = ["description", "api_key", "expires_in", "renew_before"]
   }
+  limits = ["ingress_bytes_per_second", "egress_bytes_per_second", "requests_per_second", "connections", "streams", "partitions", "stored_bytes", "mirrored_bytes"]
   given = {
     streams  = try(coalesce(var.team.streams), {})
     services = try(coalesce(var.team.services), {})

@@ -14,6 +14,7 @@ variable "team" {
     What the team has on the bus:
     - `streams`, by name: `partitions`, `labels`, `deletion_protection` (true), `retention_ms`, `retention_bytes`, `region_retention`, `min_regions`, as the resource `meridian_stream` has them; `publishers` and `readers`: names of `services`, or anybody else as service:NAME or user:NAME@example.com; `groups`: by the name of a consumer group or work queue, who works as that one and no other
     - `services`, by name: `description`, `api_key` (true; false: it shows a certificate), `expires_in` (90d), `renew_before`
+    - `quota`, if it has one: the limits of the resource `meridian_quota`
   EOT
   type        = any
   nullable    = false
@@ -22,8 +23,12 @@ variable "team" {
     error_message = "The team is a map with `streams`, and with `services` if it has any; each of the two is a map by name."
   }
   validation {
-    condition     = length(setsubtract(try(keys(var.team), []), ["streams", "services"])) == 0
-    error_message = "A team has streams and services, and no ${join(", ", setsubtract(try(keys(var.team), []), ["streams", "services"]))}."
+    condition     = length(setsubtract(try(keys(var.team), []), ["streams", "services", "quota"])) == 0
+    error_message = "A team has streams, services and a quota, and no ${join(", ", setsubtract(try(keys(var.team), []), ["streams", "services", "quota"]))}."
+  }
+  validation {
+    condition     = try(var.team.quota, null) == null || try(length(setsubtract(keys(var.team.quota), local.limits)) == 0, false)
+    error_message = "A quota is a map with some of ${join(", ", local.limits)}."
   }
 }
 

@@ -36,6 +36,10 @@ run "all_that_the_team_needs" {
     error_message = "A right is for somebody or something else."
   }
   assert {
+    condition     = length(meridian_quota.team) == 0
+    error_message = "The map has no quota."
+  }
+  assert {
     condition     = keys(meridian_api_key.team) == ["checkout"]
     error_message = "billing shows a certificate, and needs no key."
   }
@@ -145,4 +149,23 @@ run "a_group_with_a_name_in_place_of_a_list" {
     team = { streams = { orders = { groups = { mails = "user:ada@example.com" } } } }
   }
   expect_failures = [meridian_tenant.team]
+}
+
+run "a_quota" {
+  command = plan
+  variables {
+    team = { streams = {}, quota = { streams = 0, ingress_bytes_per_second = 1048576 } }
+  }
+  assert {
+    condition     = meridian_quota.team[0].streams == 0 && meridian_quota.team[0].ingress_bytes_per_second == 1048576 && meridian_quota.team[0].connections == null
+    error_message = "The quota is ${jsonencode(meridian_quota.team)}."
+  }
+}
+
+run "a_mistyped_limit" {
+  command = plan
+  variables {
+    team = { streams = {}, quota = { ingress = 1048576 } }
+  }
+  expect_failures = [var.team]
 }

@@ -20,7 +20,9 @@ var (
 	goodCaller   = regexp.MustCompile(`^(user|service):[^\s:]+$`)
 )
 
-// isName checks names of tenants, streams and service accounts as the cluster does, before anything is applied.
+var isPrincipal = isLike{goodCaller, "This is no principal", "Write service:NAME or user:NAME@example.com."}
+
+// isName checks names of tenants, streams, service accounts and the like as the cluster does, before anything is applied.
 type isName struct{ of string }
 
 func (isName) Description(context.Context) string {
@@ -40,7 +42,11 @@ func (n isName) ValidateString(_ context.Context, req validator.StringRequest, r
 	if rest, typed := strings.CutPrefix(name, "service:"); typed && n.of == "service account" {
 		advice = fmt.Sprintf("\n\nLeave out the \"service:\": name = %q.", rest)
 	}
-	resp.Diagnostics.AddAttributeError(req.Path, "This is no name for a "+n.of,
+	article := "a "
+	if n.of == "organisation" {
+		article = "an "
+	}
+	resp.Diagnostics.AddAttributeError(req.Path, "This is no name for "+article+n.of,
 		fmt.Sprintf("A name has 1 to 249 of the characters a-z A-Z 0-9 . _ - and does not start with . or -: %q is none.%s", name, advice))
 }
 

@@ -41,6 +41,22 @@ var leftOut = map[string]string{
 	"ClusterService.RemoveNode":     "It cannot be undone: `meridian node remove`.",
 	"ClusterService.SetReplication": "It is of the region that answers, and follows its nodes: `meridian region replication`.",
 	"ClusterService.RestoreRegion":  "Who restores a region decides what is lost: `meridian region restore`.",
+
+	"BillingService.StartMetering":     "The first organisation does it, and it cannot be undone. For another window: `meridian billing start`.",
+	"BillingService.GetMetering":       "It changes with each window: `meridian billing status`.",
+	"BillingService.GetUsage":          "It changes by the second: `meridian usage`.",
+	"BillingService.GetCost":           "It changes by the second: `meridian cost`.",
+	"BillingService.GetInvoice":        "An invoice is a fact, not a thing to keep so: `meridian invoice show`.",
+	"BillingService.ListInvoices":      "Facts: `meridian invoice list`.",
+	"BillingService.SealInvoices":      "It cannot be undone: `meridian invoice seal`.",
+	"BillingService.CreateCreditNote":  "It cannot be undone: `meridian invoice credit`.",
+	"BillingService.CheckInvoice":      "A proof, not a thing: `meridian invoice replay`.",
+	"BillingService.ListLineFrames":    "A proof, not a thing: `meridian invoice explain`.",
+	"BillingService.GetReconciliation": "A proof, not a thing: `meridian billing reconcile`.",
+	"Organisation.id":                  "The catalog gives it, and nothing is configured by it.",
+	"Organisation.version":             "The catalog gives it; the provider changes an organisation under it.",
+	"Organisation.created_at_ms":       "The catalog gives it.",
+	"RateCard.changed_at_ms":           "The catalog gives it.",
 }
 
 // What later versions of the API can change needs a resource, or a reason here.
@@ -57,7 +73,7 @@ func TestWhatTheAPICanChangeHasAResource(t *testing.T) {
 		}
 	}
 	for _, file := range []protoreflect.FileDescriptor{v1.File_meridian_v1_streams_proto, v1.File_meridian_v1_access_proto, v1.File_meridian_v1_cluster_proto,
-		v1.File_meridian_v1_groups_proto, v1.File_meridian_v1_queues_proto} {
+		v1.File_meridian_v1_groups_proto, v1.File_meridian_v1_queues_proto, v1.File_meridian_v1_billing_proto} {
 		for i := range file.Services().Len() {
 			service := file.Services().Get(i)
 			for j := range service.Methods().Len() {
@@ -66,7 +82,8 @@ func TestWhatTheAPICanChangeHasAResource(t *testing.T) {
 			}
 		}
 	}
-	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{}} {
+	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{},
+		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &cardResource{}} {
 		message, attributes := settings.ProtoReflect().Descriptor(), schemaOf(of).Attributes
 		for i := range message.Fields().Len() {
 			name := string(message.Fields().Get(i).Name())
@@ -94,7 +111,8 @@ func callsOfTheProvider(t *testing.T) map[string]bool {
 			t.Fatal(err)
 		}
 		ast.Inspect(file, func(node ast.Node) bool {
-			if call, is := node.(*ast.CallExpr); is {
+			// What takes nothing reads a field, which may be called as a call of the API is.
+			if call, is := node.(*ast.CallExpr); is && len(call.Args) > 0 {
 				if method, is := call.Fun.(*ast.SelectorExpr); is {
 					called[method.Sel.Name] = true
 				}

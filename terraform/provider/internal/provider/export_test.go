@@ -29,16 +29,42 @@ func TestWhatIsExportedComesUnderTerraform(t *testing.T) {
 	meridian("queue", "create", "2024_orders", "mails", "--max-tries", "3", "--ordered-by-key", "--tenant", "taken-over", "--region", "us")
 	meridian("service-account", "create", "taken-over")
 	meridian("grant", "create", "service:taken-over", "consumer", "taken-over/*")
+	meridian("quota", "set", "--tenant", "taken-over", "--ingress", "10MiB", "--streams", "0")
 
-	folder := t.TempDir()
-	config := "terraform {\n  required_providers {\n    meridian = { source = \"" + Address + "\" }\n  }\n}\n\n" +
-		"provider \"meridian\" {\n  region = \"us\"\n}\n\n" + meridian("export", "--hcl", "--tenant", "taken-over", "--region", "us")
-	if err := os.WriteFile(filepath.Join(folder, "main.tf"), []byte(config), 0o644); err != nil {
-		t.Fatal(err)
+	exported := func(more ...string) string {
+		t.Helper()
+		folder := t.TempDir()
+		config := "terraform {\n  required_providers {\n    meridian = { source = \"" + Address + "\" }\n  }\n}\n\n" +
+			"provider \"meridian\" {\n  region = \"us\"\n}\n\n" + meridian(append([]string{"export", "--hcl", "--region", "us"}, more...)...)
+		if err := os.WriteFile(filepath.Join(folder, "main.tf"), []byte(config), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		run(t, command(t, w, folder, "fmt", "-check", "-diff"))
+		return folder
 	}
-	run(t, command(t, w, folder, "fmt", "-check"))
-	if said := run(t, command(t, w, folder, "apply", "-auto-approve", "-no-color")); !strings.Contains(said, "6 imported, 0 added, 0 changed, 0 destroyed") {
+	folder := exported("--tenant", "taken-over")
+	if said := run(t, command(t, w, folder, "apply", "-auto-approve", "-no-color")); !strings.Contains(said, "7 imported, 0 added, 0 changed, 0 destroyed") {
 		t.Errorf("apply: %s", said)
 	}
 	run(t, command(t, w, folder, "plan", "-detailed-exitcode", "-no-color"))
+
+	// What is of no one tenant comes with the whole cluster.
+	card := filepath.Join(t.TempDir(), "list.toml")
+	if err := os.WriteFile(card, []byte(prices), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	meridian("rate-card", "apply", "taken-over", card)
+	meridian("organisation", "create", "taken-over", "--tenant", "taken-over", "--tenant-label", "taken-over:team=web", "--rate-card", "taken-over",
+		"--owner", "user:ada@example.com", "--owner", "service:taken-over")
+	meridian("organisation", "create", "taken-over-bare")
+	meridian("budget", "set", "taken-over", "all", "--amount", "100.00")
+	meridian("budget", "set", "taken-over", "web", "--amount", "5", "--label", "team=web", "--thresholds", "80,100")
+	meridian("quota", "set", "--principal", "service:taken-over", "--requests", "5")
+	said := run(t, command(t, w, exported(), "plan", "-no-color"))
+	for _, wanted := range []string{"meridian_rate_card.taken-over will be imported", "meridian_organisation.taken-over will be imported",
+		"meridian_budget.taken-over_web will be imported", "meridian_quota.service_taken-over will be imported", " 0 to add, 0 to change, 0 to destroy"} {
+		if !strings.Contains(said, wanted) {
+			t.Errorf("the plan does not say %q: %s", wanted, said)
+		}
+	}
 }

@@ -222,7 +222,7 @@ func (c *claims) hold(key string, change func(claimed *bool) error) error {
 }
 
 // roles are those that this version knows.
-var roles = []string{"viewer", "publisher", "consumer", "developer", "operator", "auditor", "owner"}
+var roles = []string{"viewer", "publisher", "consumer", "developer", "operator", "auditor", "billing", "owner"}
 
 // isRole warns of a typo. It is no error: a newer cluster may have more roles.
 type isRole struct{}

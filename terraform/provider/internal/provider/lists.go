@@ -131,4 +131,5 @@ func (l *grantList) List(ctx context.Context, req list.ListRequest, stream *list
 	})
 }
 
-var _ = []resource.ResourceWithIdentity{&streamResource{}, &groupResource{}, &queueResource{}, &tenantResource{}, &accountResource{}, &keyResource{}, &grantResource{}}
+var _ = []resource.ResourceWithIdentity{&streamResource{}, &groupResource{}, &queueResource{}, &tenantResource{}, &accountResource{}, &keyResource{}, &grantResource{},
+	&organisationResource{}, &quotaResource{}, &budgetResource{}, &cardResource{}}

@@ -5,6 +5,8 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
+
+	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
 // speaker talks to the provider as Terraform does. What only newer versions of Terraform say is tested with it: list resources came with
@@ -83,10 +85,16 @@ func TestWhatIsThereCanBeListed(t *testing.T) {
 	w := live(t)
 	create(t, w, "listed", 2)
 	defer remove(t, w, "listed")
+	billing, must := w.direct().billing, well(t)
+	must(billing.PutRateCard(t.Context(), &v1.PutRateCardRequest{Name: "listed", Text: prices}))
+	must(billing.PutOrganisation(t.Context(), &v1.PutOrganisationRequest{Organisation: &v1.Organisation{Name: "listed"}}))
+	must(billing.PutBudget(t.Context(), &v1.PutBudgetRequest{Budget: &v1.Budget{Organisation: "listed", Name: "all", Amount: "1"}}))
+	must(billing.PutQuota(t.Context(), &v1.PutQuotaRequest{Quota: &v1.Quota{Principal: "user:listed"}}))
 	s := speak(t, w)
 	for kind, wanted := range map[string]string{
 		"meridian_stream": "listed", "meridian_tenant": "default", "meridian_grant": "user:owner owner cluster",
 		"meridian_service_account": "", "meridian_api_key": "",
+		"meridian_rate_card": "listed", "meridian_organisation": "listed", "meridian_budget": "listed/all", "meridian_quota": "user:listed",
 	} {
 		of := s.schemas.ListResourceSchemas[kind].ValueType()
 		stream, err := s.server.(tfprotov6.ListResourceServer).ListResource(t.Context(), &tfprotov6.ListResourceRequest{TypeName: kind, Config: s.config(of, "", ""), IncludeResource: true, Limit: 1000})
@@ -128,5 +136,23 @@ func TestAStreamIsImportedByItsIdentity(t *testing.T) {
 	}
 	if name := s.read(identity, read.NewIdentity.IdentityData, "name"); name != "known" {
 		t.Errorf("it is known as %q", name)
+	}
+}
+
+func TestABudgetIsImportedByItsIdentity(t *testing.T) {
+	t.Parallel()
+	s := speak(t, live(t))
+	of := tftypes.Object{AttributeTypes: map[string]tftypes.Type{"organisation": tftypes.String, "name": tftypes.String}}
+	identity, err := tfprotov6.NewDynamicValue(of, tftypes.NewValue(of, map[string]tftypes.Value{
+		"organisation": tftypes.NewValue(tftypes.String, "acme"), "name": tftypes.NewValue(tftypes.String, "web"),
+	}))
+	s.well(nil, err)
+	imported, err := s.server.ImportResourceState(t.Context(), &tfprotov6.ImportResourceStateRequest{
+		TypeName: "meridian_budget", Identity: &tfprotov6.ResourceIdentityData{IdentityData: &identity},
+	})
+	s.well(imported.Diagnostics, err)
+	schema, state := s.schemas.ResourceSchemas["meridian_budget"].ValueType(), imported.ImportedResources[0].State
+	if key := s.read(schema, state, "organisation") + "/" + s.read(schema, state, "name"); key != "acme/web" {
+		t.Errorf("it is %s", key)
 	}
 }

@@ -1,4 +1,5 @@
-// Package provider maps what is on the bus to Terraform: streams, consumer groups, work queues, tenants, service accounts, API keys and grants.
+// Package provider maps what is on the bus to Terraform: streams, consumer groups, work queues, tenants, service accounts, API keys, grants,
+// organisations, quotas, budgets and rate cards.
 package provider
 
 import (
@@ -168,6 +169,10 @@ func (p *meridianProvider) Resources(context.Context) []func() resource.Resource
 		func() resource.Resource { return &accountResource{} },
 		func() resource.Resource { return &keyResource{} },
 		func() resource.Resource { return &grantResource{} },
+		func() resource.Resource { return &organisationResource{} },
+		func() resource.Resource { return &quotaResource{} },
+		func() resource.Resource { return &budgetResource{} },
+		func() resource.Resource { return &cardResource{} },
 	}
 }
 
@@ -193,6 +198,10 @@ func (p *meridianProvider) ListResources(context.Context) []func() list.ListReso
 		func() list.ListResource { return &accountList{} },
 		func() list.ListResource { return &keyList{} },
 		func() list.ListResource { return &grantList{} },
+		func() list.ListResource { return &organisationResource{} },
+		func() list.ListResource { return &quotaResource{} },
+		func() list.ListResource { return &budgetResource{} },
+		func() list.ListResource { return &cardResource{} },
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/ephemeral"
 	"github.com/hashicorp/terraform-plugin-framework/provider"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 )
 
@@ -100,6 +101,9 @@ func tableRows[A attribute](page *strings.Builder, within string, attributes map
 		if nested, is := any(one).(dataschema.ListNestedAttribute); is {
 			tableRows(page, within+name+"[].", nested.NestedObject.Attributes)
 		}
+		if nested, is := any(one).(schema.MapNestedAttribute); is {
+			tableRows(page, within+name+"[].", nested.NestedObject.Attributes)
+		}
 	}
 }
 
@@ -108,6 +112,8 @@ func typeName(of attr.Type) string {
 	switch of := of.(type) {
 	case types.ListType:
 		return "list(" + typeName(of.ElemType) + ")"
+	case types.SetType:
+		return "set(" + typeName(of.ElemType) + ")"
 	case types.MapType:
 		return "map(" + typeName(of.ElemType) + ")"
 	case types.ObjectType:

@@ -44,6 +44,17 @@ func report(diags *diag.Diagnostics, summary string, err error, at blame) {
 	diags.AddError(summary, words(err))
 }
 
+// advised is a refusal with what to do in Terraform, in the place of the client's advice.
+func advised(err error, advice string) error {
+	var refusal *meridian.Error
+	if !errors.As(err, &refusal) {
+		return err
+	}
+	other := *refusal
+	other.Advice = advice
+	return &other
+}
+
 // attributes are what the provider block calls the settings that the Go client's errors name.
 var attributes = strings.NewReplacer(
 	"Settings.Endpoints or Cluster", "`endpoints` or `cluster` in the provider block",

@@ -23,6 +23,7 @@ type world struct {
 	groups   v1.GroupServiceClient
 	queues   v1.QueueServiceClient
 	events   v1.EventServiceClient
+	billing  v1.BillingServiceClient
 	patience time.Duration
 	// tenant is the one that is meant where a resource names none.
 	tenant func(context.Context) (string, error)
@@ -35,6 +36,11 @@ type world struct {
 	grants   *rows[*v1.Grant]
 	oneByOne claims
 
+	organisations *rows[*v1.Organisation]
+	quotas        *rows[*v1.Quota]
+	budgets       *rows[*v1.Budget]
+	cards         *rows[*v1.RateCard]
+
 	mu       sync.Mutex
 	byTenant map[string]*rows[*v1.Stream]
 	// own is the cluster's uuid, once it is known.
@@ -46,7 +52,7 @@ func newWorld(conn grpc.ClientConnInterface, wait time.Duration, tenant func(con
 	w := &world{
 		streams: v1.NewStreamServiceClient(conn), access: v1.NewAccessServiceClient(conn), cluster: v1.NewClusterServiceClient(conn),
 		groups: v1.NewGroupServiceClient(conn), queues: v1.NewQueueServiceClient(conn), events: v1.NewEventServiceClient(conn),
-		patience: wait, tenant: tenant, byTenant: map[string]*rows[*v1.Stream]{},
+		billing: v1.NewBillingServiceClient(conn), patience: wait, tenant: tenant, byTenant: map[string]*rows[*v1.Stream]{},
 	}
 	w.tenants = listedBy((*v1.Tenant).GetName, func(ctx context.Context, token string) ([]*v1.Tenant, string, error) {
 		page, err := w.access.ListTenants(ctx, &v1.ListTenantsRequest{PageToken: token})
@@ -64,7 +70,37 @@ func newWorld(conn grpc.ClientConnInterface, wait time.Duration, tenant func(con
 		page, err := w.access.ListGrants(ctx, &v1.ListGrantsRequest{PageToken: token})
 		return page.GetGrants(), page.GetNextPageToken(), err
 	})
+	w.organisations = listedBy((*v1.Organisation).GetName, func(ctx context.Context, token string) ([]*v1.Organisation, string, error) {
+		page, err := w.billing.ListOrganisations(ctx, &v1.ListOrganisationsRequest{PageToken: token})
+		return page.GetOrganisations(), page.GetNextPageToken(), err
+	})
+	w.quotas = listedBy(quotaKey, func(ctx context.Context, token string) ([]*v1.Quota, string, error) {
+		page, err := w.billing.ListQuotas(ctx, &v1.ListQuotasRequest{PageToken: token})
+		return each(page.GetQuotas(), (*v1.QuotaStanding).GetQuota), page.GetNextPageToken(), err
+	})
+	w.budgets = w.budgetsOf("")
+	w.cards = listedBy((*v1.RateCard).GetName, func(ctx context.Context, token string) ([]*v1.RateCard, string, error) {
+		page, err := w.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{PageToken: token})
+		return page.GetRateCards(), page.GetNextPageToken(), err
+	})
 	return w
+}
+
+// budgetsOf lists anew those of an organisation; "": of all.
+func (w *world) budgetsOf(organisation string) *rows[*v1.Budget] {
+	return listedBy(budgetKey, func(ctx context.Context, token string) ([]*v1.Budget, string, error) {
+		page, err := w.billing.ListBudgets(ctx, &v1.ListBudgetsRequest{Organisation: organisation, WithoutSpend: true, PageToken: token})
+		return each(page.GetBudgets(), (*v1.BudgetStanding).GetBudget), page.GetNextPageToken(), err
+	})
+}
+
+// each takes a part of each.
+func each[V, P any](all []V, part func(V) P) []P {
+	parts := make([]P, len(all))
+	for i, one := range all {
+		parts[i] = part(one)
+	}
+	return parts
 }
 
 // enter gives what needs the cluster its world, and says so where there is none. Terraform has not configured the provider while it only validates.

@@ -14,6 +14,7 @@ variables {
       billing  = {}
       mailer   = {}
     }
+    quota = { streams = 1, partitions = 2 }
   }
 }
 

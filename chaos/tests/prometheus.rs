@@ -217,7 +217,7 @@ fn dashboards_name_metrics_and_labels_that_nodes_have() {
     });
     assert_eq!(prometheus.query("meridian_no_such_thing", now), Ok(Vec::new()));
 
-    for name in ["world", "region", "node", "stream"] {
+    for name in ["world", "region", "node", "stream", "billing"] {
         let text = read(&format!("infra/observability/dashboards/{name}.json"));
         let dashboard: Value = serde_json::from_str(&text).expect(name);
         let panels = dashboard["panels"].as_array().expect(name);

@@ -17,6 +17,13 @@ tests:
       - {series: 'meridian_frame_repairs_total{job="meridian",instance="us-1"}', values: '0+0x100 2+0x100'}
       - {series: 'meridian_group_lag_seconds{stream="orders",group="billing",job="meridian",instance="us-1"}', values: '5+0x240'}
       - {series: 'meridian_node_info{region="us",node="1",job="meridian",instance="us-1"}', values: '1+0x240'}
+      - {series: 'meridian_usage_differences{check="gateways",job="meridian",instance="us-1"}', values: '0+0x240'}
+      - {series: 'meridian_usage_unsealed_seconds{job="meridian",instance="us-1"}', values: '10+0x240'}
+      - {series: 'meridian_usage_reports_waiting{job="meridian",instance="us-1"}', values: '0+0x240'}
+      - {series: 'meridian_usage_unpriced_organisations{job="meridian",instance="us-1"}', values: '0+0x240'}
+      - {series: 'meridian_budget_reached_ratio{organisation="acme",budget="web",job="meridian",instance="us-1"}', values: '0+0x240'}
+      - {series: 'meridian_quota_limited_total{subject="tenant:shop",quota="connections",job="meridian",instance="us-1"}', values: '7+0x240'}
+      - {series: 'meridian_quota_used_ratio{subject="tenant:shop",quota="stored_bytes",job="meridian",instance="us-1"}', values: '0.5+0x240'}
     promql_expr_test:
       - {expr: 'ALERTS', eval_time: 4h, exp_samples: []}
 
@@ -259,3 +266,78 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 40m, exp_samples: []}
       - {expr: *firing, eval_time: 41m, exp_samples: [{labels: '{alertname="MeridianConsumersBehind"}', value: 1}]}
+
+  - name: MeridianUsageDiffers
+    interval: 1m
+    input_series:
+      # Meanwhile another node becomes the one that seals windows.
+      - {series: 'meridian_usage_differences{check="gateways",instance="us-1"}', values: '0 0 1 1 1 stale'}
+      - {series: 'meridian_usage_differences{check="gateways",instance="us-2"}', values: '_x5 1+0x5'}
+      - {series: 'meridian_usage_differences{check="regions",instance="us-2"}', values: '_x5 0+0x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 6m, exp_samples: []}
+      - {expr: *firing, eval_time: 7m, exp_samples: [{labels: '{alertname="MeridianUsageDiffers"}', value: 1}]}
+
+  - name: MeridianUsageNotSealed
+    interval: 1m
+    input_series:
+      - {series: 'meridian_usage_unsealed_seconds{job="meridian",instance="us-1"}', values: '0+60x20'}
+      - {series: 'meridian_node_info{region="us",node="1",job="meridian",instance="us-1"}', values: '1+0x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianUsageNotSealed"}', value: 1}]}
+
+  - name: MeridianUsageReportsWait
+    interval: 1m
+    input_series:
+      # An election, and then something that lasts.
+      - {series: 'meridian_usage_reports_waiting{instance="us-1"}', values: '1 0 1+6x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 6m, exp_samples: []}
+      - {expr: *firing, eval_time: 7m, exp_samples: [{labels: '{alertname="MeridianUsageReportsWait"}', value: 1}]}
+
+  - name: MeridianUsageWithoutPrice
+    interval: 1m
+    input_series:
+      - {series: 'meridian_usage_unpriced_organisations{instance="us-1"}', values: '0 2+0x20'}
+      - {series: 'meridian_usage_unpriced_organisations{instance="eu-1"}', values: '0 2+0x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianUsageWithoutPrice"}', value: 1}]}
+
+  - name: MeridianBudgetReached
+    interval: 1m
+    input_series:
+      # For some minutes no node tells of it. Then the next threshold is reached, and then a month begins.
+      - {series: 'meridian_budget_reached_ratio{organisation="acme",budget="web",instance="us-1"}', values: '0 0 0.57 0.57 stale'}
+      - {series: 'meridian_budget_reached_ratio{organisation="acme",budget="web",instance="us-2"}', values: '_x8 0.57 1+0x10 0+0x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="MeridianBudgetReached"}', value: 1}]}
+      - {expr: &threshold 'count by (threshold) (ALERTS)', eval_time: 7m, exp_samples: [{labels: '{threshold="57"}', value: 1}]}
+      - {expr: *threshold, eval_time: 9m, exp_samples: [{labels: '{threshold="100"}', value: 1}]}
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+
+  - name: MeridianQuotaSlows
+    interval: 1m
+    input_series:
+      - {series: 'meridian_quota_limited_total{subject="tenant:shop",quota="ingress_bytes_per_second",job="meridian",instance="us-1"}', values: '0+50x40'}
+      - {series: 'meridian_quota_waited_seconds_total{subject="tenant:shop",quota="ingress_bytes_per_second",job="meridian",instance="us-1"}', values: '0+20x40'}
+      # A burst of ten minutes.
+      - {series: 'meridian_quota_limited_total{subject="service:etl",quota="requests_per_second",job="meridian",instance="us-1"}', values: '0+50x10 500+0x30'}
+      - {series: 'meridian_node_info{region="us",node="1",job="meridian",instance="us-1"}', values: '1+0x40'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 30m, exp_samples: []}
+      - {expr: *firing, eval_time: 31m, exp_samples: [{labels: '{alertname="MeridianQuotaSlows"}', value: 1}]}
+
+  - name: MeridianQuotaNearlyUsedUp
+    interval: 1m
+    input_series:
+      - {series: 'meridian_quota_used_ratio{subject="tenant:shop",quota="stored_bytes",instance="us-1"}', values: '0.9 0.91+0x10'}
+      - {series: 'meridian_quota_used_ratio{subject="tenant:shop",quota="stored_bytes",instance="eu-1"}', values: '0.9 0.91+0x10'}
+      - {series: 'meridian_quota_used_ratio{subject="tenant:lab",quota="mirrored_bytes",instance="us-1"}', values: '0.5+0x5 0.95+0x10'}
+      - {series: 'meridian_quota_used_ratio{subject="tenant:lab",quota="connections",instance="us-1"}', values: '1+0x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: []}
+      - {expr: *firing, eval_time: 6m, exp_samples: [{labels: '{alertname="MeridianQuotaNearlyUsedUp"}', value: 1}]}
+      - {expr: *firing, eval_time: 11m, exp_samples: [{labels: '{alertname="MeridianQuotaNearlyUsedUp"}', value: 2}]}

@@ -208,3 +208,67 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} of stream {{ $labels.stream }} is {{ $value | humanizeDuration }} behind in region {{ $labels.region }}, and does not catch up"
           runbook_url: docs/runbook.md#meridianconsumersbehind
+
+      - alert: MeridianUsageDiffers
+        # Each region looks at the same books, and the node that does so may change.
+        expr: max by (check) (meridian_usage_differences) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Counts of usage do not agree ({{ $labels.check }}). Differences that nothing explains: {{ $value }}"
+          runbook_url: docs/runbook.md#meridianusagediffers
+
+      - alert: MeridianUsageNotSealed
+        # A window waits five minutes at most for those who have not reported.
+        expr: max by (region) (meridian_usage_unsealed_seconds * on (job, instance) group_left (region) meridian_node_info) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Region {{ $labels.region }} has not sealed a window of usage that ended {{ $value | humanizeDuration }} ago"
+          runbook_url: docs/runbook.md#meridianusagenotsealed
+
+      - alert: MeridianUsageReportsWait
+        expr: meridian_usage_reports_waiting > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write what it has counted of usage. Reports that wait: {{ $value }}"
+          runbook_url: docs/runbook.md#meridianusagereportswait
+
+      - alert: MeridianUsageWithoutPrice
+        expr: max(meridian_usage_unpriced_organisations) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Organisations whose rate card has no price for their usage of this month: {{ $value }}"
+          runbook_url: docs/runbook.md#meridianusagewithoutprice
+
+      - alert: MeridianBudgetReached
+        # The threshold is a label, so that the next one is news. The last values hold while another node takes over.
+        expr: >
+          count_values by (organisation, budget) ("threshold",
+            round(100 * max by (organisation, budget) (last_over_time(meridian_budget_reached_ratio[10m]))) > 0)
+        labels: {severity: warning}
+        annotations:
+          summary: "Organisation {{ $labels.organisation }} has spent {{ $labels.threshold }}% of its budget {{ $labels.budget }} this month"
+          runbook_url: docs/runbook.md#meridianbudgetreached
+
+      - alert: MeridianQuotaSlows
+        # Leave out who is meant to work at their limit: {subject!~"service:etl"}.
+        expr: >
+          sum by (region, subject, quota) (
+            (rate(meridian_quota_limited_total[5m]) > 0 or rate(meridian_quota_waited_seconds_total[5m]) > 0)
+            * on (job, instance) group_left (region) meridian_node_info)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} has been slowed or refused for half an hour in region {{ $labels.region }}, by its quota on {{ $labels.quota }}"
+          runbook_url: docs/runbook.md#meridianquotaslows
+
+      - alert: MeridianQuotaNearlyUsedUp
+        expr: max by (subject, quota) (meridian_quota_used_ratio{quota=~"stored_bytes|mirrored_bytes"}) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} has used {{ $value | humanizePercentage }} of its quota on {{ $labels.quota }}, beyond which it cannot publish"
+          runbook_url: docs/runbook.md#meridianquotanearlyusedup

@@ -41,7 +41,7 @@ say meridian/node.toml config example
 sed -i 's,^#data = .*,data = "/var/lib/meridian",' "$usr/share/meridian/node.toml"
 grep -q '^data = "/var/lib/meridian"$' "$usr/share/meridian/node.toml"
 
-for file in alerts.yml prometheus.yml dashboards/{world,region,node,stream}.json; do
+for file in alerts.yml prometheus.yml dashboards/{world,region,node,stream,billing}.json; do
     put "$repository/infra/observability/$file" "share/meridian/observability/$file"
 done
 put "$repository/infra/meridian-node.service" lib/systemd/system/meridian-node.service

@@ -4,6 +4,7 @@
 //! Must never write a figure that was not measured, nor one of a run in which an event was lost, doubled or differs
 //! between regions.
 
+mod billing;
 mod cluster;
 mod error;
 mod figures;
@@ -99,6 +100,10 @@ struct Args {
     /// number below 1 in such a part of the sizes.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     kafka: Option<f64>,
+    /// What metering and quotas cost, and how well quotas hold, instead of the rows: metering, neighbour, region, decision, rating. With a number
+    /// below 1 in such a part of the sizes.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    billing: Option<f64>,
     /// Lists the rows.
     #[arg(long)]
     list: bool,
@@ -186,11 +191,12 @@ async fn until_done() -> ExitCode {
 }
 
 async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
-    if let Some(part) = args.retention.or(args.groups).or(args.queues).or(args.kafka) {
+    if let Some(part) = args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing) {
         let page = match (args.groups, args.queues, args.kafka) {
             (Some(_), ..) => groups::measure(part, &args.only, dir).await?,
             (_, Some(_), _) => queues::measure(part, &args.only, dir).await?,
             (.., Some(_)) => Box::pin(listener::measure(part, &args.only, dir)).await?,
+            _ if args.billing.is_some() => Box::pin(billing::measure(part, &args.only, dir)).await?,
             (None, None, None) => retention::measure(part, &args.only, dir).await?,
         };
         match &args.out {

@@ -117,6 +117,15 @@ impl World {
         self.nodes.iter().map(Node::watched).collect()
     }
 
+    /// The sum of a metric without labels, over all nodes.
+    ///
+    /// # Errors
+    /// One does not answer, or has no such metric.
+    pub async fn metric_of_all(&self, name: &str) -> Result<f64, BenchError> {
+        let all = futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
+        Ok(all.into_iter().sum())
+    }
+
     /// Which way to the disk the first region's large rounds take.
     pub fn way(&self) -> Option<String> {
         self.nodes.iter().find_map(Node::way)

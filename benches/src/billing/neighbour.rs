@@ -1,0 +1,160 @@
+//! The time of an acknowledgement beside a tenant that offers ten times its quota and whose readers take nothing, and without it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use meridian_batch::{BatchBuilder, Codec, Event};
+use meridian_sdk::ClientOptions;
+use meridian_sdk::v1::{self, Quota, StreamRef, StreamSettings};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{Figure, Part, cluster, median, order, turn};
+use crate::error::BenchError;
+use crate::latency::Latencies;
+use crate::measure::Bench;
+use crate::meridian::{Region, connect};
+use crate::plan::{Bound, Place, Publish};
+use crate::text::{mib, ms};
+
+const PACED: &str = "paced";
+const RATE: u64 = 2_000;
+const TURNS: u64 = 8;
+const NOISY: &str = "noisy";
+/// Bytes a second, in and out.
+const QUOTA: u64 = 1 << 20;
+const BATCH_BYTES: usize = 32 * 1024;
+/// Each offers as much as the quota: half of them on streams, half in calls.
+const PUBLISHERS: usize = 10;
+const READERS: usize = 64;
+
+pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
+    let mut cluster = cluster(bench, Place::Alone, "shared").await?;
+    cluster.create(PACED).await?;
+    prepare(&cluster.meridian()?.regions()[0]).await?;
+    let (load, spans) = (Publish { readers: 0, ..Publish::paced(RATE) }, turn(bench, part, 1.0, 3.5));
+    bench.send(&cluster, PACED, load, spans).await?;
+    let (mut turns, stored, mut noisy_for) = (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
+    for number in 0..part.count(TURNS) {
+        let mut both = [0.0; 2];
+        for at in order(number) {
+            let region = &cluster.meridian()?.regions()[0];
+            let mut noise = if at == 0 { make_noise(region, &stored).await? } else { JoinSet::new() };
+            let published = bench.send(&cluster, PACED, load, spans).await?;
+            if let Some(ended) = noise.try_join_next() {
+                ended??;
+            }
+            noise.shutdown().await;
+            noisy_for += if at == 0 { spans.warm + spans.counted } else { Duration::ZERO };
+            both[at] = p99(&published.ack)?;
+        }
+        turns.push(both);
+    }
+    cluster.end().await?;
+    let of = |value: fn(&[f64; 2]) -> f64| median(turns.iter().map(value));
+    let stored = stored.load(Relaxed) as f64 / noisy_for.as_secs_f64();
+    Ok(vec![Figure {
+        what: format!(
+            "p99 of an acknowledgement beside a tenant at ten times its quota, with {READERS} readers that take nothing, which stored {} a second, \
+             bursts included; beside that alone",
+            mib(stored)
+        ),
+        ours: format!("{} ms", ms(of(|both| both[0]) as u64)),
+        beside: format!("{} ms", ms(of(|both| both[1]) as u64)),
+        value: of(|both| both[0] / both[1]),
+        bound: Some(Bound::AtMost(1.2)),
+    }])
+}
+
+fn p99(times: &Latencies) -> Result<f64, BenchError> {
+    let quantiles = times.quantiles().ok_or_else(|| BenchError::wrong("nothing was acknowledged"))?;
+    Ok(quantiles.p99.max(1) as f64)
+}
+
+fn stream() -> Option<StreamRef> {
+    Some(StreamRef { tenant: NOISY.to_owned(), stream: NOISY.to_owned() })
+}
+
+/// Makes the tenant, its stream and its quota.
+async fn prepare(region: &Region) -> Result<(), BenchError> {
+    let admin = region.client.admin();
+    admin.create_tenant(NOISY).await?;
+    let tenant = NOISY.parse().map_err(|error| BenchError::wrong(format!("{error}")))?;
+    let options = ClientOptions { tenant, ..ClientOptions::default() };
+    let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
+    region.client.with_options(options)?.admin().create_stream(NOISY, settings).await?;
+    let (ingress_bytes_per_second, egress_bytes_per_second) = (Some(QUOTA), Some(QUOTA));
+    let quota = Quota { ingress_bytes_per_second, egress_bytes_per_second, ..Quota::default() };
+    admin.put_quota(Quota { tenant: NOISY.to_owned(), ..quota }).await?;
+    Ok(())
+}
+
+/// Ticks as often as a batch makes up the quota.
+fn pace() -> Interval {
+    let mut pace = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA as f64));
+    pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    pace
+}
+
+/// The tenant's clients, each on a connection of its own. They end only with an error. `stored` counts the bytes that are acknowledged.
+async fn make_noise(
+    region: &Region,
+    stored: &Arc<AtomicU64>,
+) -> Result<JoinSet<Result<(), BenchError>>, BenchError> {
+    let value = Some(Bytes::from(vec![7; BATCH_BYTES]));
+    let mut batch = BatchBuilder::new(Codec::None);
+    let wrong = |error| BenchError::wrong(format!("an event makes no batch: {error}"));
+    batch.push(&Event { value: value.clone(), ..Event::default() }).map_err(wrong)?;
+    let batch = v1::PublishBatchesRequest {
+        stream: stream(),
+        batch: batch.build().map_err(wrong)?,
+        ..Default::default()
+    };
+    let events = vec![v1::Event { value, ..v1::Event::default() }];
+    let call = v1::PublishRequest { stream: stream(), events, ..v1::PublishRequest::default() };
+    let mut noise = JoinSet::new();
+    for _ in 0..PUBLISHERS / 2 {
+        let (mut client, batch, acknowledged) = (connect(region).await?, batch.clone(), stored.clone());
+        noise.spawn(async move {
+            let ((batches, taken), mut pace) = (mpsc::channel(1), pace());
+            let mut answers = client.publish_batches(ReceiverStream::new(taken)).await?.into_inner();
+            loop {
+                tokio::select! {
+                    // What the connection does not take is not kept for later.
+                    _ = pace.tick() => drop(batches.try_send(batch.clone())),
+                    answer = answers.message() => match answer?.and_then(|answer| answer.result) {
+                        Some(v1::publish_batches_response::Result::Published(_)) => {
+                            acknowledged.fetch_add(BATCH_BYTES as u64, Relaxed);
+                        }
+                        _ => return Err(BenchError::wrong("a batch was refused, and not held back")),
+                    },
+                }
+            }
+        });
+        let (mut client, call, acknowledged) = (connect(region).await?, call.clone(), stored.clone());
+        noise.spawn(async move {
+            let mut pace = pace();
+            loop {
+                pace.tick().await;
+                match client.publish(call.clone()).await {
+                    Ok(_) => _ = acknowledged.fetch_add(BATCH_BYTES as u64, Relaxed),
+                    Err(status) if status.code() == tonic::Code::ResourceExhausted => {}
+                    Err(status) => return Err(status.into()),
+                }
+            }
+        });
+    }
+    for _ in 0..READERS {
+        let start = v1::SubscribeStart { stream: stream(), ..v1::SubscribeStart::default() };
+        let unread = connect(region).await?.read(start).await?;
+        noise.spawn(async move {
+            let _unread = unread;
+            std::future::pending().await
+        });
+    }
+    Ok(noise)
+}

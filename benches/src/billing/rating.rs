@@ -1,0 +1,246 @@
+//! A month of 10,000 tenants with 100,000 streams, from its usage frames to sealed invoices, on one core.
+//!
+//! Each tenant is an organisation, and has ten streams of one partition in one region. Windows are an hour. Every stream lives and keeps
+//! bytes all month, and is written and read in one hour of each day, by one principal: a reading and a counted row each time, 6.2
+//! million in all. Folding takes longer in proportion where streams are busier; rating does not.
+
+use std::hint::black_box;
+use std::time::{Duration, Instant};
+
+use meridian_ledger::Books;
+use meridian_rating::Month;
+use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
+use meridian_wire::v1::billing_fact::Fact;
+use meridian_wire::v1::usage_frame::Frame;
+use meridian_wire::{Message as _, v1};
+
+use super::{Figure, Part};
+use crate::error::BenchError;
+use crate::plan::Bound;
+
+const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
+const HOUR: u64 = 3_600_000;
+const STREAMS_EACH: u64 = 10;
+/// As many as a node puts into a frame.
+const ROWS: usize = 2_000;
+
+const CARD: &str = r#"
+currency = "USD"
+credit = [{ name = "welcome", from = 2026-01-01, amount = 5 }]
+[[period]]
+from = 2026-01-01
+minimum = 10
+price = [
+  { meter = "ingress", unit = "GiB", free = 1, model = "graduated", tiers = [{ up_to = 50, price = 0.05 }, { price = 0.04 }] },
+  { meter = "egress", unit = "GiB", model = "volume", tiers = [{ up_to = 100, price = 0.02 }, { price = 0.015 }] },
+  { meter = "storage", unit = "GiB-month", price = 0.08 },
+  { meter = "streams", unit = "stream-hour", price = 0.0015 },
+  { meter = "requests", unit = "million requests", model = "package", size = 1, price = 0.4 },
+]
+"#;
+
+/// The books, and how long it has taken to fill them. Making the frames is not counted.
+#[derive(Default)]
+struct Folding {
+    books: Books,
+    frames: u64,
+    bytes: usize,
+    reports: u64,
+    folded: Duration,
+    decoded: Duration,
+}
+
+fn tenant_of(stream: u64) -> u32 {
+    ((stream - 1) / STREAMS_EACH + 1) as u32
+}
+
+/// What a stream takes in a day.
+fn daily_bytes(stream: u64) -> u64 {
+    (1 + stream % 997) << 20
+}
+
+impl Folding {
+    fn frame(&mut self, frame: Frame) -> Result<(), BenchError> {
+        let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
+        let began = Instant::now();
+        black_box(v1::UsageFrame::decode(&value[..])).map_err(wrong)?;
+        self.decoded += began.elapsed();
+        let began = Instant::now();
+        self.books.apply(ORIGIN, Offset(self.frames), &value).map_err(wrong)?;
+        self.folded += began.elapsed();
+        (self.frames, self.bytes) = (self.frames + 1, self.bytes + value.len());
+        Ok(())
+    }
+
+    fn seal(&mut self, through_ms: u64) -> Result<(), BenchError> {
+        let seal = v1::WindowSeal {
+            through_ms,
+            present_ms: through_ms,
+            window_length_ms: HOUR,
+            ..Default::default()
+        };
+        self.frame(Frame::Seal(seal))
+    }
+
+    fn begin(&mut self, at_ms: u64, streams: u64) -> Result<(), BenchError> {
+        let card = v1::RateCard { name: "list".into(), text: CARD.into(), version: 1, ..Default::default() };
+        let mut facts = vec![
+            Fact::Metering(v1::Metering { since_ms: at_ms, window_ms: HOUR }),
+            Fact::Region(v1::RegionFact { id: 1, name: "us".into() }),
+            Fact::RateCard(card),
+        ];
+        for id in 1..=tenant_of(streams) {
+            let name = format!("tenant-{id}");
+            let labels = [("team".to_owned(), format!("team-{}", id % 50))].into();
+            let tenants = vec![v1::OrganisationTenant { id, name: name.clone(), labels }];
+            facts.push(Fact::Tenant(v1::TenantFact { id, name: name.clone(), deleted: false }));
+            let organisation = v1::Organisation {
+                id: id.into(),
+                name,
+                tenants,
+                rate_card: "list".into(),
+                ..Default::default()
+            };
+            facts.push(Fact::Organisation(organisation));
+        }
+        let before_streams = facts.len() as u64;
+        let stream =
+            |id| v1::StreamFact { id, tenant: tenant_of(id), name: format!("stream-{id}"), deleted: false };
+        facts.extend((1..=streams).map(stream).map(Fact::Stream));
+        let facts = Vec::from_iter((1..).zip(facts).map(|(number, fact)| v1::BillingFact {
+            number,
+            at_ms,
+            fact: Some(fact),
+        }));
+        self.seal(at_ms)?;
+        for some in facts.chunks(ROWS) {
+            self.frame(Frame::Facts(v1::BillingFacts { facts: some.to_vec() }))?;
+        }
+        let life = |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
+        let mut after_fact = 0;
+        for some in Vec::from_iter(1..=streams).chunks(ROWS) {
+            let through_fact = before_streams + some[some.len() - 1];
+            let lives = some.iter().copied().map(life).collect();
+            self.frame(Frame::Lives(v1::StreamLives { after_fact, through_fact, lives }))?;
+            after_fact = through_fact;
+        }
+        Ok(())
+    }
+
+    fn hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
+        let (window_ms, days) = (start.0 + hour * HOUR, hour / 24 + 1);
+        let at_ms = window_ms + 60_000;
+        let lane = |&stream: &u64| v1::LaneReading {
+            tenant: tenant_of(stream),
+            stream,
+            end: days * 10_000,
+            bytes: days * daily_bytes(stream),
+            kept_bytes: days.min(7) * daily_bytes(stream),
+            ..Default::default()
+        };
+        let row = |&stream: &u64| v1::CountedRow {
+            tenant: tenant_of(stream),
+            stream,
+            principal: 1,
+            ingress_bytes: daily_bytes(stream),
+            egress_bytes: 2 * daily_bytes(stream),
+            requests: 10_000,
+            ..Default::default()
+        };
+        for busy in Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(ROWS) {
+            self.reports += 1;
+            self.frame(Frame::Counts(v1::NodeCounts {
+                node: 1,
+                boot: 1,
+                number: self.reports,
+                window_ms,
+                at_ms,
+                through_ms: at_ms,
+                rows: busy.iter().map(row).collect(),
+                principals: vec!["key:service".into()],
+                ..Default::default()
+            }))?;
+            self.frame(Frame::Readings(v1::ShardReadings {
+                origin: Some(ORIGIN.into()),
+                node: 1,
+                seq: self.reports,
+                window_ms,
+                at_ms,
+                through_ms: at_ms,
+                lanes: busy.iter().map(lane).collect(),
+                ..Default::default()
+            }))?;
+        }
+        self.seal(window_ms + HOUR)
+    }
+}
+
+fn wrong(error: impl ToString) -> BenchError {
+    BenchError::wrong(error.to_string())
+}
+
+/// The times of folding and of rating, beside a pass that only decodes the same frames.
+///
+/// # Errors
+/// The invoices do not bill what the frames say.
+pub fn measure(part: Part) -> Result<Vec<Figure>, BenchError> {
+    let month: Month = "2026-01".parse().map_err(wrong)?;
+    let tenants = part.count(10_000);
+    let (streams, days, mut folding) = (tenants * STREAMS_EACH, month.length() as u64, Folding::default());
+    folding.begin(month.start().0, streams)?;
+    for hour in 0..days * 24 {
+        folding.hour(month.start(), hour, streams)?;
+    }
+
+    let (began, mut ingress) = (Instant::now(), 0);
+    for id in 1..=tenants {
+        meridian_invoice::is_due(&folding.books, id, month).map_err(wrong)?;
+        let draft = meridian_invoice::draft(&folding.books, id, month).map_err(wrong)?;
+        let invoice = meridian_invoice::seal(draft, month.end(), false);
+        let [first, _, _, _, _, ..] = &invoice.lines[..] else {
+            return Err(wrong(format!("the invoice of {} lacks one of five meters", invoice.organisation)));
+        };
+        ingress += first.counted.parse::<u64>().map_err(wrong)?;
+    }
+    let rated = began.elapsed().as_secs_f64();
+    let published = days * (1..=streams).map(daily_bytes).sum::<u64>();
+    if ingress != published {
+        return Err(wrong(format!("{published} bytes were published, and {ingress} are billed")));
+    }
+
+    let (folded, decoded) = (folding.folded.as_secs_f64(), folding.decoded.as_secs_f64());
+    let frames = format!(
+        "{} frames of {} MB, each stream busy in one hour a day",
+        folding.frames,
+        folding.bytes / 1_000_000
+    );
+    Ok(vec![
+        Figure {
+            what: format!("folding a month: {frames}"),
+            ours: format!("{folded:.2} s"),
+            beside: format!("{decoded:.2} s to decode them"),
+            value: folded / decoded,
+            bound: None,
+        },
+        Figure {
+            what: format!(
+                "seconds to fold it, and to rate and seal {tenants} tenants with {streams} streams"
+            ),
+            ours: format!("{:.2} s", folded + rated),
+            beside: format!("{rated:.2} s of that to rate and seal"),
+            value: folded + rated,
+            bound: Some(Bound::AtMost(10.0 * part.0)),
+        },
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_month_is_billed_as_its_frames_say() {
+        let figures = measure(Part(0.002)).unwrap();
+        assert!(figures[1].what.ends_with("20 tenants with 200 streams"), "{figures:?}");
+    }
+}

@@ -296,9 +296,12 @@ fn answered_by(handle: &WriterHandle, frames: &[Frame]) -> String {
 fn the_inline_writer_writes_what_is_small_and_the_thread_the_rest() {
     let world = start(formatted(1), WrittenBy::Inline);
     let log = log(shard(0), 80, 1000);
-    // The thread may be at it, too: it is woken to think of the empty round.
-    let by: Vec<String> =
-        log[..12].iter().map(|frame| answered_by(&world.handle, std::slice::from_ref(frame))).collect();
+    // The thread may be at it, too: it is woken to think of the empty round. Without a pause it may never get to rest.
+    let after_a_pause = |frame: &Frame| {
+        std::thread::sleep(Duration::from_millis(1));
+        answered_by(&world.handle, std::slice::from_ref(frame))
+    };
+    let by: Vec<String> = log[..12].iter().map(after_a_pause).collect();
     assert!(by.iter().any(|by| by == "inline"), "{by:?}");
     assert_eq!(answered_by(&world.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
     // Of the file's 256 KiB less is left than what two small rounds may take.

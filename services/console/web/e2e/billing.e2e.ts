@@ -143,7 +143,7 @@ test('what is published shows as usage and as spend, at an address that can be p
   await row('web')
     .getByText(/[1-9].* EUR/)
     .waitFor();
-  await page.getByText('in a straight line').waitFor();
+  await page.getByText('none until a day of the month is metered').waitFor();
   const total = await fact('Total').textContent();
   expect(world.run(['cost'])).toContain(total?.replace(' EUR', ''));
   await look('spend');

@@ -59,7 +59,7 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
     let stored = stored.load(Relaxed) as f64 / noisy_for.as_secs_f64();
     Ok(vec![Figure {
         what: format!(
-            "p99 of an acknowledgement beside a tenant at ten times its quota, with {READERS} readers that take nothing, which stored {} a second, \
+            "p99 of an acknowledgement beside a tenant at ten times its quota, with {READERS} readers that take nothing, which stored {} MiB a second, \
              bursts included; beside that alone",
             mib(stored)
         ),

@@ -10,7 +10,7 @@ status=0
 # Its text is part of each machine's user data, so even a new comment can make Terraform replace machines.
 machine_script=terraform/modules/region/machine.sh
 example=services/sdk/examples/python
-kafka_tests=services/kafka/clients/python
+kafka_tests=services/api/kafka/clients/python
 
 shell_files=() example_files=() kafka_files=() other_files=()
 shebang='^#!.*[/ ](ba|da)?sh( |$)'

@@ -28,7 +28,7 @@ while IFS=$'\t' read -r names sum; do
 done < <(for sum in "${!text[@]}"; do printf '%s\t%s\n' "${users[$sum]}" "$sum"; done | sort)
 
 printf '\n%s\n' "$(printf '=%.0s' {1..100})"
-cat services/invoice/font/LICENSE
+cat services/billing/invoice/font/LICENSE
 
 printf '\n%s\n' "$(printf '=%.0s' {1..100})"
 cat services/console/web/dist/licences.txt

@@ -16,7 +16,7 @@ EXTRA_SOURCES = {"meridian-wire": ("proto/*",)}
 EXTRA_TEST_INPUTS = {
     "meridian-access": ("docs/reference/*",),
     "meridian-cli": ("README.md", "docs/*", "services/sdk/rust/tests/sdk/support/*"),
-    "meridian-node": ("services/*/Cargo.toml",),
+    "meridian-node": ("services/*Cargo.toml",),
     "meridian-rating": ("docs/billing/rate-cards.md",),
     "meridian-sdk": (
         "docs/develop/groups.md",

@@ -138,7 +138,7 @@ SLOW_LINTS = [
     slow_lint(
         "lint-go-client", "services/sdk/go/test.sh lint", "services/sdk/go/*", "proto/*", "docs/reference/errors.md"
     ),
-    slow_lint("lint-kafka-clients", "services/kafka/clients/test.sh lint", "services/kafka/clients/*"),
+    slow_lint("lint-kafka-clients", "services/api/kafka/clients/test.sh lint", "services/api/kafka/clients/*"),
     slow_lint("lint-model", "chaos/model/test.sh lint", "chaos/model/*", "services/sdk/go/*"),
     slow_lint("lint-terraform", "terraform/provider/test.sh lint", "terraform/*", "services/sdk/go/*"),
     slow_lint("lint-go-tools", "infra/lint-go-tools.sh", "infra/observability/*", "terraform/modules/*.go"),
@@ -168,13 +168,13 @@ SHORT_SUITES = [
     end_to_end("package-short", "infra/package/test.sh hosts"),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),
     end_to_end("go-client", "services/sdk/go/test.sh", "services/sdk/go/*", "services/sdk/scenarios/*", "proto/*"),
-    end_to_end("kafka-clients-short", "services/kafka/clients/test.sh go python node"),
+    end_to_end("kafka-clients-short", "services/api/kafka/clients/test.sh go python node"),
     end_to_end("model-short", "chaos/model/test.sh", "chaos/model/*"),
     end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
 ]
 
-DATA_PATH = [f"services/{crate}/src/*" for crate in ("storage", "shard", "mirror", "metadata", "region")]
-SERVER = [*DATA_PATH, "services/coordination/src/*", "services/gateway/src/*", "services/node/src/*"]
+DATA_PATH = ["services/log/*/src/*", "services/replication/*/src/*"]
+SERVER = [*DATA_PATH, "services/api/coordination/src/*", "services/api/gateway/src/*", "services/node/src/*"]
 SLOW_SUITES = [
     rust_tests(
         "chaos", nextest(CHAOS_TESTS), covers=[*SERVER, "services/cli/src/*", "chaos/*", "infra/observability/*"]
@@ -182,12 +182,12 @@ SLOW_SUITES = [
     rust_tests(
         "sim",
         f"{nextest(SIMULATION_TESTS)}\nmake sim sim-mutants",
-        covers=[*DATA_PATH, "services/coordination/src/*", "chaos/sim/*"],
+        covers=[*DATA_PATH, "services/api/coordination/src/*", "chaos/sim/*"],
     ),
-    end_to_end("model", "chaos/model/test.sh long", *SERVER, "services/kafka/src/*", "services/backup/src/*"),
+    end_to_end("model", "chaos/model/test.sh long", *SERVER, "services/api/kafka/src/*", "services/tools/backup/src/*"),
     end_to_end("faults", 'make chaos STATE="$PROGRESS_FOLDER/faults.jsonl"', *DATA_PATH, "chaos/live/*"),
-    end_to_end("browser", browser(""), "services/console/*", "services/gateway/src/operate/*"),
-    end_to_end("kafka-clients", "services/kafka/clients/test.sh", "services/kafka/*", "services/import/*"),
+    end_to_end("browser", browser(""), "services/console/*", "services/api/gateway/src/operate/*"),
+    end_to_end("kafka-clients", "services/api/kafka/clients/test.sh", "services/api/kafka/*", "services/tools/import/*"),
     end_to_end(
         "package", "infra/package/test.sh", "infra/package/*", "docs/get-started/install.md", "docs/operate/security.md"
     ),

@@ -14,9 +14,9 @@ from .results import Outcome, Result, parse_junit, succeeded, summary
 from .steps import Lane, Step
 
 CRATES = [
-    Crate("meridian-wire", "services/wire", frozenset()),
-    Crate("storage", "services/storage", frozenset({"bytes"})),
-    Crate("gateway", "services/gateway", frozenset({"storage", "meridian-wire"})),
+    Crate("meridian-wire", "services/common/wire", frozenset()),
+    Crate("storage", "services/log/storage", frozenset({"bytes"})),
+    Crate("gateway", "services/api/gateway", frozenset({"storage", "meridian-wire"})),
     Crate("node", "services/node", frozenset({"gateway"})),
     Crate("chaos", "chaos", frozenset()),
     Crate("sim", "chaos/sim", frozenset({"storage"})),
@@ -38,10 +38,10 @@ def names(plan):
 
 class ChangesTest(unittest.TestCase):
     def test_a_change_affects_all_dependents(self):
-        self.assertEqual(affected("services/storage/src/lib.rs"), {"storage", "gateway", "node", "sim"})
+        self.assertEqual(affected("services/log/storage/src/lib.rs"), {"storage", "gateway", "node", "sim"})
 
     def test_a_change_to_integration_tests_affects_no_dependent(self):
-        self.assertEqual(affected("services/storage/tests/storage/main.rs"), {"storage"})
+        self.assertEqual(affected("services/log/storage/tests/storage/main.rs"), {"storage"})
 
     def test_a_file_belongs_to_the_innermost_crate(self):
         self.assertEqual(affected("chaos/sim/src/lib.rs"), {"sim"})

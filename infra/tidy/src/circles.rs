@@ -31,9 +31,9 @@ pub const KNOWN: &[&str] = &[
     "services/sdk/rust/src/publisher/partition",
     "services/sdk/rust/src/publisher/receipt",
     "services/sdk/rust/src/trouble",
-    "services/storage/src/identity",
-    "services/storage/src/round",
-    "services/storage/src/volume",
+    "services/log/storage/src/identity",
+    "services/log/storage/src/round",
+    "services/log/storage/src/volume",
 ];
 
 /// Modules of which each leads to all others.

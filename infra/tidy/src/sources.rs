@@ -20,56 +20,56 @@ const NOT_IN_A_CORE: [&str; 9] = [
 const LOGGED: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
 /// Files that are pure cores: these, and what lies in folders named after them.
 const CORES: &[&str] = &[
-    "services/shard/src/replica",
-    "services/shard/src/rules",
-    "services/shard/src/opening",
-    "services/mirror/src/frame_ages",
-    "services/mirror/src/credit",
-    "services/mirror/src/feed",
-    "services/mirror/src/direct_line",
-    "services/mirror/src/connections",
-    "services/mirror/src/link",
-    "services/mirror/src/search",
-    "services/mirror/src/stall",
-    "services/metadata/src/members",
-    "services/metadata/src/reconcile",
-    "services/metadata/src/machine",
-    "services/metadata/src/catalog",
-    "services/metadata/src/placement",
-    "services/gateway/src/audit/asked",
-    "services/gateway/src/coordination/outlooks",
-    "services/coordination/src",
-    "services/quota/src",
-    "services/rating/src",
-    "services/ledger/src",
-    "services/invoice/src",
-    "services/gateway/src/gateway/busiest_streams",
-    "services/gateway/src/gateway/refusals",
-    "services/gateway/src/region/loss",
-    "services/gateway/src/region/read_source",
-    "services/gateway/src/subscribe/delivery_format",
-    "services/gateway/src/subscribe/newest_by_key",
-    "services/gateway/src/subscribe/packing",
-    "services/gateway/src/subscribe/read_plan",
-    "services/gateway/src/subscribe/time_filter",
-    "services/gateway/src/world",
-    "services/import/src/choice",
-    "services/import/src/notes",
-    "services/import/src/offset_map",
-    "services/import/src/properties",
-    "services/import/src/readiness",
-    "services/import/src/sift",
-    "services/kafka/src/coordinator/assignors",
-    "services/kafka/src/coordinator/classic",
-    "services/kafka/src/coordinator/modern",
-    "services/kafka/src/fetch_sessions",
-    "services/kafka/src/topic/names",
-    "services/kafka/src/topics/grants",
-    "services/kafka/src/topics/places",
-    "services/kafka/src/topics/settings",
-    "services/kafka/src/topics/times",
-    "services/metadata/src/driver",
-    "services/batch/src",
+    "services/log/shard/src/replica",
+    "services/log/shard/src/rules",
+    "services/log/shard/src/opening",
+    "services/replication/mirror/src/frame_ages",
+    "services/replication/mirror/src/credit",
+    "services/replication/mirror/src/feed",
+    "services/replication/mirror/src/direct_line",
+    "services/replication/mirror/src/connections",
+    "services/replication/mirror/src/link",
+    "services/replication/mirror/src/search",
+    "services/replication/mirror/src/stall",
+    "services/replication/metadata/src/members",
+    "services/replication/metadata/src/reconcile",
+    "services/replication/metadata/src/machine",
+    "services/replication/metadata/src/catalog",
+    "services/replication/metadata/src/placement",
+    "services/api/gateway/src/audit/asked",
+    "services/api/gateway/src/coordination/outlooks",
+    "services/api/coordination/src",
+    "services/api/quota/src",
+    "services/billing/rating/src",
+    "services/billing/ledger/src",
+    "services/billing/invoice/src",
+    "services/api/gateway/src/gateway/busiest_streams",
+    "services/api/gateway/src/gateway/refusals",
+    "services/api/gateway/src/region/loss",
+    "services/api/gateway/src/region/read_source",
+    "services/api/gateway/src/subscribe/delivery_format",
+    "services/api/gateway/src/subscribe/newest_by_key",
+    "services/api/gateway/src/subscribe/packing",
+    "services/api/gateway/src/subscribe/read_plan",
+    "services/api/gateway/src/subscribe/time_filter",
+    "services/api/gateway/src/world",
+    "services/tools/import/src/choice",
+    "services/tools/import/src/notes",
+    "services/tools/import/src/offset_map",
+    "services/tools/import/src/properties",
+    "services/tools/import/src/readiness",
+    "services/tools/import/src/sift",
+    "services/api/kafka/src/coordinator/assignors",
+    "services/api/kafka/src/coordinator/classic",
+    "services/api/kafka/src/coordinator/modern",
+    "services/api/kafka/src/fetch_sessions",
+    "services/api/kafka/src/topic/names",
+    "services/api/kafka/src/topics/grants",
+    "services/api/kafka/src/topics/places",
+    "services/api/kafka/src/topics/settings",
+    "services/api/kafka/src/topics/times",
+    "services/replication/metadata/src/driver",
+    "services/common/batch/src",
     "services/cli/src/check/judge",
 ];
 
@@ -142,14 +142,14 @@ mod tests {
     #[test]
     fn a_core_has_no_clock() {
         let text = "//! A core.\nfn step() { let now = Instant::now(); }\n";
-        assert_eq!(check_source("services/shard/src/replica.rs", text).len(), 1);
-        assert_eq!(check_source("services/shard/src/replica/append.rs", text).len(), 1);
-        assert_eq!(check_source("services/shard/src/task.rs", text).len(), 0);
-        assert_eq!(check_source("services/shard/src/replica_tests.rs", text).len(), 0);
+        assert_eq!(check_source("services/log/shard/src/replica.rs", text).len(), 1);
+        assert_eq!(check_source("services/log/shard/src/replica/append.rs", text).len(), 1);
+        assert_eq!(check_source("services/log/shard/src/task.rs", text).len(), 0);
+        assert_eq!(check_source("services/log/shard/src/replica_tests.rs", text).len(), 0);
         let tests = "//! A core.\n#[cfg(test)]\nmod tests { use tokio::time; }\n";
-        assert_eq!(check_source("services/shard/src/replica.rs", tests).len(), 0);
+        assert_eq!(check_source("services/log/shard/src/replica.rs", tests).len(), 0);
         let said = "//! A core.\n// never tokio::spawn\n";
-        assert_eq!(check_source("services/shard/src/replica.rs", said).len(), 0);
+        assert_eq!(check_source("services/log/shard/src/replica.rs", said).len(), 0);
     }
 
     #[test]

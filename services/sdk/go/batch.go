@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// Kafka's RecordBatch v2, as services/batch/src/layout.rs draws it: its head, what of that its length leaves out, and where its parts are.
+// Kafka's RecordBatch v2, as services/common/batch/src/layout.rs draws it: its head, what of that its length leaves out, and where its parts are.
 const (
 	batchHead        = 61
 	beforeLength     = 12

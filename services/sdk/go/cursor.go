@@ -57,7 +57,7 @@ type lanePlace struct {
 	partition uint32
 }
 
-// position is a cursor that moves: the next offset to read of each lane. How it is written is drawn in services/types/src/cursor.rs.
+// position is a cursor that moves: the next offset to read of each lane. How it is written is drawn in services/common/types/src/cursor.rs.
 type position struct {
 	stream uint64
 	next   map[lanePlace]uint64

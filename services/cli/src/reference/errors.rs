@@ -36,7 +36,7 @@ pub fn page() -> String {
     let faults = FaultReason::ALL
         .iter()
         .map(|fault| [format!("`{}`", fault.name()), fault.meaning().to_owned(), fault.remedy().to_owned()]);
-    head("Errors", "`services/wire/src/error.rs` and `services/mirror/src/status.rs`")
+    head("Errors", "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`")
         + ABOUT
         + &table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
         + FAULTS

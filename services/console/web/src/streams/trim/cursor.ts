@@ -1,4 +1,4 @@
-// Cursors of version 1, as services/types/src/cursor.rs has them: a node trims before a cursor, and makes none of a time. Pure.
+// Cursors of version 1, as services/common/types/src/cursor.rs has them: a node trims before a cursor, and makes none of a time. Pure.
 
 import type { Lane } from '../../gen/meridian/v1/common_pb';
 import { xxh64 } from './xxh64';

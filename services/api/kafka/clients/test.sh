@@ -27,7 +27,7 @@ has_python() {
     cp python/requirements.txt "$venv/installed"
 }
 has_java() {
-    KAFKA_JARS=$(../../../benches/peers/kafka/fetch.sh) || { skip Java 'there is no Java with Maven, or its packages are out of reach'; return 1; }
+    KAFKA_JARS=$(../../../../benches/peers/kafka/fetch.sh) || { skip Java 'there is no Java with Maven, or its packages are out of reach'; return 1; }
     export KAFKA_JARS
 }
 prepare_python() {
@@ -47,7 +47,7 @@ prepare_connect() {
 }
 
 lint_go() {
-    (cd go && ../../../../infra/lint-go.sh)
+    (cd go && ../../../../../infra/lint-go.sh)
 }
 lint_node() {
     (cd node && npx biome check --error-on-warnings)

@@ -18,7 +18,7 @@ const CLIENTS: [&str; 8] = [
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Asked at run time: a build folder shared by several checkouts may hold a script that another one compiled.
-    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
+    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
     let folder = root.join("meridian/v1");
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(&folder)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;

@@ -20,7 +20,7 @@ pub fn priced(price: &str) -> String {
 
 /// The cards of the manual.
 pub fn manual() -> Vec<&'static str> {
-    let page = include_str!("../../../../docs/billing/rate-cards.md");
+    let page = include_str!("../../../../../docs/billing/rate-cards.md");
     page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 

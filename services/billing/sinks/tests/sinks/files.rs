@@ -49,7 +49,7 @@ fn a_file_that_is_wrong_is_refused_by_sink_and_key() {
 
 #[test]
 fn the_manuals_files_are_read() {
-    let manual = include_str!("../../../../docs/billing/sinks.md");
+    let manual = include_str!("../../../../../docs/billing/sinks.md");
     let files: Vec<&str> =
         manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(!files.is_empty() && files.iter().all(|text| Rig::new(text).config().is_ok()));

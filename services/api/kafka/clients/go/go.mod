@@ -1,4 +1,4 @@
-module meridian.internal/meridian.git/services/kafka/clients/go
+module meridian.internal/meridian.git/services/api/kafka/clients/go
 
 go 1.26.0
 

@@ -5,7 +5,7 @@ use meridian_access::{CALLS, Needs, Permission, Role, Scope};
 const HEAD: &str = "\
 # Permissions
 
-<!-- Generated from services/access/src by `MERIDIAN_BLESS=1 cargo test -p meridian-access --test reference`. Do not edit. -->
+<!-- Generated from services/common/access/src by `MERIDIAN_BLESS=1 cargo test -p meridian-access --test reference`. Do not edit. -->
 
 This page lists the permissions of each role, and the permission that each API call requires. To grant roles, see the role-based access
 control (RBAC) guide in [Security](../operate/security.md).
@@ -62,7 +62,7 @@ fn calls() -> String {
 #[test]
 fn the_page_is_what_the_code_says() {
     // Cargo runs tests in their crate's folder; where they were compiled may be another checkout.
-    let file = "../../docs/reference/permissions.md";
+    let file = "../../../docs/reference/permissions.md";
     let page = format!("{HEAD}## Roles\n\n{}\n## Calls\n\n{}", roles(), calls());
     if std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1") {
         std::fs::write(file, &page).expect("the page can be written");

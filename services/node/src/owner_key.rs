@@ -48,7 +48,7 @@ pub(crate) async fn admit(config: &NodeConfig, gateway: &Gateway) {
     let waiting = config.data_dir().join(WAITING);
     let Ok(text) = fs::read_to_string(&waiting) else { return };
     let (Ok(key), Ok(owner)) = (text.trim().parse::<ApiKey>(), PrincipalName::new(OWNER)) else {
-        tracing::warn!(file = %waiting.display(), "the file does not contain a valid API key; create a new one with `meridian auth new-owner`");
+        tracing::warn!(file = %waiting.display(), "the owner key file does not contain a valid API key; create a new key with `meridian auth new-owner`");
         return;
     };
     match gateway.make_owner(&key, owner).await {

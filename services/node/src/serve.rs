@@ -195,7 +195,7 @@ async fn run_roles(
         _ => Ok(()),
     };
     if let Err(error) = noted {
-        tracing::warn!(%error, "cannot record in the data directory that this node must not restart");
+        tracing::warn!(%error, "cannot write the file that prevents this node from restarting");
     }
     outcome
 }

@@ -36,7 +36,7 @@ pub fn widen_sending(listener: &impl AsFd, bytes: usize) {
     match bound_unsent(listener, UNSENT) {
         Ok(()) => widen(listener, bytes, &SEND),
         Err(error) => {
-            tracing::info!(%error, "keeping the system's default send buffer size: failed to limit unsent data on the socket");
+            tracing::info!(%error, "failed to limit unsent data on the socket; keeping the system's default send buffer size");
         }
     }
 }

@@ -76,8 +76,8 @@ fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
         }
         (None, Some(last)) if month < last => {
             format!(
-                "{name} had nothing to bill for {month}, and is billed through {last}; usage that was \
-                 recorded later is billed as an adjustment"
+                "cannot seal {month} for {name}: the month had nothing to bill, and the organisation is \
+                 already billed through {last}. Late usage is billed as an adjustment"
             )
         }
         _ => return Ok(()),
@@ -209,8 +209,8 @@ pub fn check_billed(books: &Books, organisation_id: u64, present: Month) -> Resu
         )
     } else {
         format!(
-            "remove its tenants, wait until their last day has ended (UTC), seal {} (the current month \
-             with --early), then delete the organisation",
+            "remove the organisation's tenants and wait until their last day has ended (UTC). Then seal \
+             {} (the current month needs --early) and delete the organisation",
             listed(&months)
         )
     };

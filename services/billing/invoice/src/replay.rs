@@ -57,7 +57,7 @@ fn differences(sealed: &v1::Invoice, again: &v1::Invoice) -> Vec<String> {
     let mut all = Vec::new();
     if sealed.cut != again.cut {
         all.push(
-            "the usage frames that were read differ from those that the invoice was sealed with".to_owned(),
+            "the recomputation used different usage frames than the sealed invoice".to_owned(),
         );
     }
     for ((what, was), (_, is)) in told(sealed).into_iter().zip(told(again)).filter(|(was, is)| was != is) {

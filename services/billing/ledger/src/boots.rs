@@ -151,8 +151,8 @@ impl Boots {
             {
                 let cause = if restored { "were lost in a restore" } else { "are missing" };
                 let message = format!(
-                    "{} of the usage reports of node {node}, boot {boot}, {cause}, starting at number \
-                     {first}: the egress and requests in those reports are not billed",
+                    "{} of the usage reports of node {node} (boot {boot}) {cause}, starting at report \
+                     {first}; the egress and requests in those reports are not billed",
                     reports.numbers.missing()
                 );
                 let difference = Difference::alarm(Check::Reports, since, message);

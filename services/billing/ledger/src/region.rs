@@ -228,8 +228,8 @@ impl Region {
         if self.wrong_clocks.get(&node).is_none_or(|said| said.0.abs_diff(present.0) >= DAY) {
             self.wrong_clocks.insert(node, present);
             let message = format!(
-                "{reason}: node {node} reported the time {} at {}, so the node's usage is recorded at \
-                 the time of arrival. Correct the node's clock",
+                "{reason}: node {node} reported the time {} when the cluster's time was {}. The node's \
+                 usage is recorded at the time of arrival. Correct the node's clock",
                 spelled(claims),
                 spelled(present)
             );
@@ -280,7 +280,7 @@ impl Region {
         };
         if let Some(follows) = wrong {
             let message =
-                format!("most clocks jumped from {} to {}: {follows}", spelled(was), spelled(present));
+                format!("the clocks of most nodes jumped from {} to {}: {follows}", spelled(was), spelled(present));
             self.found.push(Difference::alarm(Check::Reports, self.present.get(), message));
         }
         self.unpark(0, watcher);

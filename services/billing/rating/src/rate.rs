@@ -118,7 +118,8 @@ pub enum Terms {
 pub enum RateError {
     /// No period has a day with usage.
     #[error(
-        "no period covers {day}, which has {meter} usage; add a period, without prices if the usage is free"
+        "the rate card has no period for {day}, a day with {meter} usage; add a period (omit its prices \
+         if the usage is free)"
     )]
     Uncovered {
         /// The first meter that has some.

@@ -103,8 +103,8 @@ impl Carrier<'_> {
                     parts.extend([second, first]);
                 }
                 (Err(NotTaken::Elsewhere(position)), _) => {
-                    let note = "the position in the database differs from the state file; resuming from the \
-                     position in the database";
+                    let note = "the database and the state file record different export positions; resuming from \
+                     the position in the database";
                     self.retry.tell(News::Note(note.to_owned()));
                     self.arrive(position, 0, 0)?;
                     return Err(Stop::Moved);

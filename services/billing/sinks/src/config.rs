@@ -133,7 +133,7 @@ impl Sink {
         };
         let secret = match (keys.path("secret_file")?, keys.text("secret_variable")?) {
             (Some(_), Some(_)) => {
-                return Err("secret_file and secret_variable are both set; remove one".to_owned());
+                return Err("cannot use both secret_file and secret_variable; remove one".to_owned());
             }
             (file, variable) => file.map(SecretAt::File).or(variable.map(SecretAt::Variable)),
         };

@@ -208,7 +208,7 @@ impl ShardHost {
             let frame = match volume.read_expecting(place, shard, seq) {
                 Ok(frame) => frame,
                 Err(error) => {
-                    tracing::error!(%shard, %seq, %error, "failed to read a frame back");
+                    tracing::error!(%shard, %seq, %error, "cannot read a stored frame");
                     opening.breaks_at(seq);
                     break;
                 }
@@ -234,7 +234,7 @@ impl ShardHost {
             tail.append(tail::Unapplied::OnDisk(seq, place));
         }
         if let Some(why) = opening.why {
-            tracing::error!(%shard, applied = %applied_seq, unsure_from = opening.unsure.map(|seq| seq.0), why, "this shard's log is damaged on this node");
+            tracing::error!(%shard, applied = %applied_seq, unsure_from = opening.unsure.map(|seq| seq.0), why, "this node's log for the shard is damaged");
         }
         if let Some(from) = opening.give_up {
             self.give_up(shard, from);

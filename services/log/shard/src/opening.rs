@@ -31,7 +31,7 @@ impl Opening {
             Some(found) => opening.take(found, applied, is_past),
             None if applied > Seq::ZERO => {
                 opening.damaged.insert(Seq::ZERO.next()..=applied);
-                opening.doubt(applied.next(), "the index has this shard, but the volume has no data for it");
+                opening.doubt(applied.next(), "the volume has no data for this shard, although the index lists the shard");
             }
             None if hidden => {
                 opening.doubt(
@@ -67,7 +67,7 @@ impl Opening {
             for (seq, _) in &found.moved {
                 self.damaged.remove(*seq..=*seq);
             }
-            self.doubt(applied.next(), "the volume ends before the index does: the end of the log is lost");
+            self.doubt(applied.next(), "the end of the shard's log is lost: the index lists frames that are not in the volume");
         }
         if let Some(from) = found.unsure_from {
             // Acknowledged frames may be among what is hidden: to append here could begin a second history.
@@ -77,11 +77,11 @@ impl Opening {
         if found.promise_hidden {
             self.promise_hidden = true;
             self.why.get_or_insert(
-                "the volume is damaged: an election promise for this shard may be in the damaged part",
+                "the volume is damaged: this replica's election vote may be in the damaged part",
             );
         }
         if let Some(from) = found.doubt {
-            self.doubt(from, "this replica was in doubt when the node last stopped, and is still in doubt");
+            self.doubt(from, "this replica may have lost frames before the node last stopped, and has not caught up since");
         }
         if is_past {
             // Whether what is above the mark was committed nobody can say any more, so none of it may reach another region

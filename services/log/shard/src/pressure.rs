@@ -156,8 +156,8 @@ impl Pressure {
         if self.is_stuck && !was_stuck {
             tracing::warn!(
                 missing = wanted - bytes,
-                "the disk is nearly full, and no more events can be deleted early: the remaining events \
-                 have no retention limit, or other regions have not mirrored them"
+                "the disk is nearly full, and no more events can be deleted early. Each remaining event \
+                 either has no retention limit or is not yet mirrored to other regions"
             );
         }
         Ok(dropped)

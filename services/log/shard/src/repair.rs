@@ -42,7 +42,7 @@ enum After {
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
     /// The frames are not those that were here.
-    #[error("frame {0} differs from the frame that it should repair: the hash chains do not match")]
+    #[error("cannot repair frame {0}: the replacement frame differs from the original (the hash chains do not match)")]
     Differs(Seq),
     /// Another frame was wanted.
     #[error("received frame {got} of shard {shard}, but expected frame {wanted}")]
@@ -205,7 +205,7 @@ impl Reader {
                 }
                 Ok(header) => self.index().relocate(shard, &[(header, place)])?,
                 Err(error) => {
-                    tracing::error!(%shard, %seq, %error, "failed to read a repaired frame back");
+                    tracing::error!(%shard, %seq, %error, "cannot read a frame after repairing it");
                     self.quarantine().add(shard, seq..=seq);
                 }
             }

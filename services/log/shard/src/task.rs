@@ -239,7 +239,7 @@ impl Running {
         let run = match Dropped::of(checkpoint) {
             Ok(run) => run,
             Err(what) => {
-                tracing::error!(%shard, seq = %checkpoint.header.seq, what, "this replica cannot continue");
+                tracing::error!(%shard, seq = %checkpoint.header.seq, what, "this shard replica has stopped because of an error");
                 self.behind.forget();
                 return false;
             }
@@ -372,7 +372,7 @@ impl Running {
             Ok(point) => return Some(Some(point)),
             Err(error) => error,
         };
-        tracing::error!(shard = %self.task.shard, %seq, %error, "a follower requested a frame that cannot be read");
+        tracing::error!(shard = %self.task.shard, %seq, %error, "cannot read a frame that a follower requested");
         let (itself, message) = (self.itself.clone(), message.clone());
         tokio::spawn(async move {
             tokio::time::sleep(ASK_AGAIN).await;

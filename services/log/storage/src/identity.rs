@@ -71,8 +71,8 @@ pub struct DiskIdentity {
 pub enum IdentityError {
     /// No identity there.
     #[error(
-        "the data directory is not formatted: if this node is new, run `meridian format`; if it lost its \
-         disk, it must rejoin as a new node: give it a new id"
+        "the data directory is not formatted. If this node is new, run `meridian format`. If the node \
+         lost its disk, it must rejoin as a new node: give it a new id"
     )]
     Absent,
     /// Something is there already.
@@ -266,13 +266,12 @@ impl DiskIdentity {
 fn what_to_do_without(name: &str) -> &'static str {
     match name {
         BOOT => {
-            "this file counts the node's starts, and a count must never repeat. Restore a backup of the \
-             file taken after the node's last start. If there is none, replace the node with one that \
-             has a new id"
+            "the node needs this file to count its starts. Restore the file from a backup taken after \
+             the node's last start. Without such a backup, replace the node with one that has a new id"
         }
         _ => {
-            "the volume cannot be read without this file. The file never changes, so restore it from any \
-             backup of this disk. If there is none, replace the node with one that has a new id"
+            "the volume cannot be read without this file. Restore the file from any backup of this disk. \
+             Without a backup, replace the node with one that has a new id"
         }
     }
 }

@@ -31,7 +31,7 @@ pub enum WanError {
         key: String,
     },
     /// `us-us`.
-    #[error("{key:?} names one region twice; latency within a region is not simulated")]
+    #[error("{key:?} specifies the same region twice; latency within a region is not simulated")]
     Same {
         /// As given.
         key: String,

@@ -182,8 +182,8 @@ impl std::fmt::Display for DevEvent {
             ),
             Self::NewAuthority { certificate } => write!(
                 f,
-                "{}: warning: the local cluster's CA was missing, so a new CA and new node certificates \
-                 were created. Give clients the new CA file; certificates signed by the old CA are no \
+                "{}: warning: the local cluster's CA was missing, so the CA and the node certificates \
+                 were recreated. Give clients the new CA file. Certificates signed by the old CA are no \
                  longer accepted",
                 certificate.display()
             ),

@@ -58,7 +58,7 @@ impl WaitReason {
                 let kafka_port = config.listen.kafka.map(|address| address.port());
                 serve(incoming, tls, service, http, kafka_port, CancellationToken::new()).await;
             }
-            Err(error) => tracing::warn!(%error, "cannot tell clients why this node is not ready"),
+            Err(error) => tracing::warn!(%error, "cannot start reporting this node's startup status to clients"),
         }
         pending().await
     }

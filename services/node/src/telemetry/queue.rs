@@ -77,8 +77,8 @@ impl Steps {
             {
                 tracing::warn!(
                     batches,
-                    "batches arrive faster than the node can scan them for sampled events; some events \
-                     were not traced"
+                    "some sampled events were not traced, because batches arrive faster than this node \
+                     can scan them"
                 );
             }
         }

@@ -203,7 +203,7 @@ pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopySta
         shard,
         seq: progress.applied.next(),
         reason: FaultReason::CopyDamaged,
-        message: "this node's mirror is damaged, and there is no known leader to recover it from".into(),
+        message: "cannot repair this node's damaged mirror: no leader is known to recover the data from".into(),
     });
     CopyState {
         appended: progress.appended,

@@ -163,8 +163,8 @@ async fn prove(session: &mut Session, range: &DamagedRange) -> Result<Proven, St
     let mut next = range.first;
     loop {
         let message = tokio::time::timeout(ANSWER_WITHIN, session.responses.message()).await;
-        let message = message.map_err(|_| "it did not respond in time")?;
-        let message = message.map_err(|status| status.to_string())?.ok_or("it closed the connection")?;
+        let message = message.map_err(|_| "the node did not respond in time")?;
+        let message = message.map_err(|status| status.to_string())?.ok_or("the node closed the connection")?;
         match message.response {
             Some(In::Frames(message)) => {
                 let bytes = message.frames.len() as u64;
@@ -177,7 +177,7 @@ async fn prove(session: &mut Session, range: &DamagedRange) -> Result<Proven, St
                         continue;
                     }
                     if frame.header.kind == FrameKind::Checkpoint {
-                        return Err("it has deleted those frames".to_owned());
+                        return Err("the node no longer stores the requested frames".to_owned());
                     }
                     next = next.next();
                     if proof.take(frame).map_err(|error| error.to_string())? {

@@ -307,7 +307,7 @@ impl LinkTask {
             (self.parts.dialer.clone(), self.parts.me.clone(), self.parts.vetting.clone());
         Box::pin(async move {
             tokio::time::sleep(wait).await;
-            let source = source.ok_or("that region has no known nodes")?;
+            let source = source.ok_or("the remote region has no known nodes")?;
             tokio::time::timeout(within, open(dialer, me, vetting, source))
                 .await
                 .unwrap_or_else(|_| Err(format!("no response within {} s", within.as_secs())))
@@ -322,7 +322,7 @@ impl LinkTask {
         effects: &mut Vec<ConnectionsEffect>,
     ) -> Result<(), String> {
         let shard_of = |shard: Option<&v1::ShardRef>| {
-            let shard = shard.ok_or("a message names no shard")?;
+            let shard = shard.ok_or("a message does not specify a shard")?;
             ShardId::try_from(shard).map_err(|error| error.to_string())
         };
         let input = match response {

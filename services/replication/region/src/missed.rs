@@ -159,7 +159,7 @@ impl MissedEvents {
             return;
         }
         let events: u64 = missed.iter().map(|(gap, _)| gap.events()).sum();
-        tracing::warn!(%shard, events, lanes = missed.len(), "events were deleted in every other region before this region had mirrored them");
+        tracing::warn!(%shard, events, lanes = missed.len(), "this region cannot mirror some events, because every other region has already deleted them");
         let gaps = missed.into_iter().map(|(gap, _)| Gap { unasked: unasked.clone(), ..gap }).collect();
         self.list(gaps).await;
     }

@@ -15,8 +15,8 @@ use meridian_types::{Clock, NodeId, RegionName};
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(200);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
-const TOO_OLD: &str = "this region has skipped a transaction, so a new node must run release 0.3.0 or later; upgrade the node \
- to let it join";
+const TOO_OLD: &str = "a new node must run release 0.3.0 or later, because this region has skipped a transaction; upgrade the \
+ node to let it join";
 
 /// Keeps a region's placement and its group's members what the catalog and placement say, for ever.
 pub async fn keep_nodes(
@@ -75,7 +75,7 @@ async fn keep_joined(placement: PlacementHandle, catalog: CatalogHandle, clock: 
             let Change::Join(Join { node, .. }) = change else { continue };
             match propose(&placement, change).await {
                 Ok(()) => {
-                    tracing::info!(%node, "the node joined this region with its addresses from the catalog")
+                    tracing::info!(%node, "the node joined this region, using the addresses registered in the catalog")
                 }
                 Err(why) if said.insert((node, why.clone())) => {
                     tracing::warn!(%node, why, "the node failed to join this region; retrying");

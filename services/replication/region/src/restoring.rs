@@ -69,8 +69,8 @@ pub async fn keep_restored(
         if let Err(why) = done
             && why != said
         {
-            tracing::warn!(%region, why, "the automatic restore after a disk replacement has not succeeded yet, so the region or some \
-             of its shards have no leader; retrying");
+            tracing::warn!(%region, why, "the region or some of its shards have no leader until the automatic restore after a disk \
+             replacement succeeds; retrying the restore");
             said = why;
         }
     }
@@ -97,7 +97,7 @@ async fn attempt(
         standings.insert(*node, standing);
     }
     let restore = due_restore(&state, region, &standings);
-    let restore = restore.ok_or("a majority of the voters remains; start those nodes")?;
+    let restore = restore.ok_or("a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("a majority of the region's disks was replaced");
     carry_out(restore, &strangers, catalog, clock).await
 }

@@ -48,8 +48,8 @@ impl Archive {
             None => {
                 if let Some(other) = place.any().await? {
                     let message = format!(
-                        "{name} is not a backup location and is not empty (it contains {other}): choose \
-                         another location"
+                        "cannot store backups in {name}: it is not a backup location and is not empty \
+                         (it contains {other}); choose another location"
                     );
                     return Err(BackupError::Input(message));
                 }
@@ -163,8 +163,8 @@ impl Archive {
             return Ok(());
         }
         Err(BackupError::Input(format!(
-            "another process has just created backup {} in {place}, so this backup was not recorded; run \
-             the command again to back up newer data",
+            "cannot record this backup: another process has just created backup {} in {place}; run the \
+             command again to back up newer data",
             manifest.number
         )))
     }

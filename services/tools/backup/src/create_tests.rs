@@ -270,7 +270,7 @@ async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[1..]).unwrap();
     let refused = prunable(place, keep(1)).await.err().unwrap().to_string();
-    assert!(refused.contains("nothing was removed") && refused.contains("create --full"), "{refused}");
+    assert!(refused.contains("nothing was deleted") && refused.contains("create --full"), "{refused}");
     assert_eq!(archive.numbers().await.unwrap(), [1, 2]);
 
     // With a whole one after it, the broken one does not count as one of two.

@@ -72,13 +72,14 @@ impl StoreFault {
             }
             Self::Full => {
                 format!(
-                    "the store is full, cannot {doing}: {why}. Free some space, then run the command again to resume"
+                    "cannot {doing}: the store is full ({why}). Free some space, then run the command \
+                     again to resume"
                 )
             }
             Self::Silent => {
                 format!(
-                    "the store is unreachable, cannot {doing}: {why}. Check its address and the network, \
-                     then run the command again to resume"
+                    "cannot {doing}: the store is unreachable ({why}). Check the store's address and the \
+                     network, then run the command again to resume"
                 )
             }
             Self::Other => format!("failed to {doing}: {why}"),
@@ -197,7 +198,7 @@ mod tests {
         let generic =
             |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "x", source };
         let of_disk = |kind: io::ErrorKind| said(generic(Box::new(io::Error::from(kind))));
-        assert!(of_disk(io::ErrorKind::StorageFull).contains("is full, cannot write it"));
+        assert!(of_disk(io::ErrorKind::StorageFull).contains("cannot write it: the store is full"));
         assert!(of_disk(io::ErrorKind::QuotaExceeded).contains("Free some space"));
         assert!(of_disk(io::ErrorKind::ReadOnlyFilesystem).contains("permission denied to write it"));
         let silent = HttpError::new(HttpErrorKind::Timeout, io::Error::from(io::ErrorKind::TimedOut));

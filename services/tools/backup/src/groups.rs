@@ -149,8 +149,8 @@ impl GroupRestore<'_> {
                         unavailable.insert(region, error.to_string());
                     }
                     outcome.failed.push(format!(
-                        "{title} was not restored: {error}. Fix the cause, delete the group if it \
-                         exists, and run the same command again"
+                        "cannot restore {title}: {error}. Fix the cause, delete the group if it exists, \
+                         and run the same command again"
                     ));
                 }
             }

@@ -305,7 +305,7 @@ impl Manifest {
 /// What to say of something that this version does not know.
 pub(crate) fn newer(format: u32) -> String {
     format!(
-        "the file has format {format}, but this release reads only formats up to {FORMAT}: use the \
+        "the file has format {format}, but this release supports only formats up to {FORMAT}; use the \
          release that wrote the file, or a later release"
     )
 }

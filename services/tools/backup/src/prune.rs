@@ -123,9 +123,8 @@ pub async fn prunable(place: &Place, keep: Keep) -> Result<Pruning, BackupError>
             match (is_kept, &missing) {
                 (true, Some(missing)) if backups.is_empty() => {
                     return Err(BackupError::Damaged(format!(
-                        "nothing was removed: {missing}. The latest backup ({number}) is therefore \
-                         damaged, and only the older backups may be intact. Run `meridian backup create \
-                         --full`, then prune again"
+                        "cannot prune: the latest backup ({number}) is damaged, because {missing}. Run \
+                         `meridian backup create --full`, then prune again; nothing was deleted"
                     )));
                 }
                 (true, Some(_)) => {}

@@ -191,7 +191,8 @@ pub async fn plan(
         while let Some(earlier) = earlier.next().await {
             if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| has(earlier, name)) {
                 return Err(BackupError::Input(format!(
-                    "backup {} in {} has {lacks} {name}, but backup {number} has it: add --backup {number}",
+                    "backup {} in {} has {lacks} {name}; to restore the stream from backup {number}, add \
+                     --backup {number}",
                     manifest.number,
                     place.name()
                 )));
@@ -566,7 +567,7 @@ fn refusal(in_the_way: &[String], has_more: bool) -> String {
         "Restore the stream under another name with --stream and --as"
     };
     format!(
-        "nothing was changed: the backup conflicts with existing streams.\n{}\n{advice}",
+        "cannot restore: the backup conflicts with existing streams; nothing was changed.\n{}\n{advice}",
         in_the_way.join("\n")
     )
 }
@@ -685,7 +686,7 @@ pub async fn restore(
         let mut history = InvoiceHistory::default();
         match Box::pin(history.restore(&plan.archive, usage, &admin)).await {
             Ok(numbers) => restored.invoice_numbers = numbers,
-            Err(error) => restored.refused.push(format!("the billing state was not restored: {error}")),
+            Err(error) => restored.refused.push(format!("cannot restore the billing state: {error}")),
         }
         restored.invoiced_through = history.last_months;
     }
@@ -705,7 +706,7 @@ async fn publish(
     let mut next = batches.next().await;
     if let Err(BackupError::Damaged(why)) = &next {
         // Before the stream is made: an empty one would look as if it had come back.
-        return Ok(Some(Stopped::Damaged(format!("{why}; none of its events were published"))));
+        return Ok(Some(Stopped::Damaged(format!("{why}; none of the stream's events were restored"))));
     }
     if stream.state == State::New {
         // Its retention is left to whoever restores: some of what comes back would go at once.
@@ -770,8 +771,8 @@ async fn publish(
     if held != stream.events {
         return Err(BackupError::Input(format!(
             "another client published to {}/{} during the restore: the stream has {held} events, but the \
-             backup has {}. Keep all publishers stopped during a restore. To start again, restore under \
-             another name with --stream and --as",
+             backup has {}. Stop all publishers, then restore the stream under another name with \
+             --stream and --as",
             stream.tenant, stream.name, stream.events
         )));
     }

@@ -190,7 +190,7 @@ impl Terms {
         let mut refused = Vec::new();
         let mut note = |what: String, answer: Result<(), SdkError>| match answer {
             Err(SdkError::Refused(why)) => {
-                refused.push(format!("{what} was not restored: {why}"));
+                refused.push(format!("cannot restore {what}: {why}"));
                 Ok(())
             }
             answer => answer,

@@ -38,7 +38,7 @@ pub async fn read_usage(
     })?;
     if let Some(gap) = entry.lacking(0, &manifest.regions).next() {
         return Err(BackupError::Damaged(format!(
-            "the backup is missing usage, so the usage totals would be wrong: {gap}"
+            "cannot compute usage totals, because the backup is missing some usage: {gap}"
         )));
     }
     visit_frames(&archive, entry, visit).await?;

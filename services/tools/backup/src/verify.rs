@@ -102,7 +102,7 @@ pub async fn verify(
             told(Progress { streams: at, of_streams: manifest.streams.len(), events, bytes });
         }
         if findings.is_empty() && positions != entry.positions() {
-            findings.push("the stream's packs do not contain the events that the backup lists".to_owned());
+            findings.push("the stream's backup files do not contain the events that the backup lists".to_owned());
         }
         verified.is_damaged |= !findings.is_empty();
         if let (Some(cluster), Some(proven)) = (&cluster, &mut verified.proven) {
@@ -131,7 +131,8 @@ impl Cluster {
         let cluster = client.admin().topology().await?.cluster_uuid;
         if cluster != manifest.cluster {
             return Err(BackupError::Input(format!(
-                "cannot compare: {} contains backups of cluster {}, but you are connected to cluster {cluster}",
+                "cannot compare the backup with the cluster: {} contains backups of cluster {}, but you \
+                 are connected to cluster {cluster}",
                 place.name(),
                 manifest.cluster
             )));
@@ -197,7 +198,7 @@ impl Cluster {
                     None => other.push((run, which)),
                 },
                 Err(SdkError::Refused(error)) => {
-                    findings.push(format!("{which}: the cluster returned {error}"))
+                    findings.push(format!("cannot verify {which}: the cluster returned {error}"))
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -137,10 +137,10 @@ impl Groups {
                     has_moved = true;
                 } else if is_behind && self.behind.insert(key) {
                     shared.remark(format!(
-                        "stream {stream} has deleted events that group {name} has not read, so the group \
-                         resumes at the earliest retained event. More events may be deleted before the \
-                         group's members start on Meridian, so configure the members with \
-                         auto.offset.reset=earliest"
+                        "group {name} resumes at the earliest retained event of stream {stream}, because \
+                         some of the group's unread events were already deleted. Configure the group's \
+                         members with auto.offset.reset=earliest, in case more events are deleted before \
+                         they start"
                     ));
                 }
             }

@@ -310,7 +310,8 @@ impl PartitionCopy {
         for (batch, number) in stored.iter().zip(numbers) {
             if batch.lane != self.lane {
                 let why = format!(
-                    "the region was restored: delete stream {} and import the topic again",
+                    "the destination region was restored during the import; delete stream {} and import \
+                     the topic again",
                     self.stream
                 );
                 return Err(ImportError::Refused(why));

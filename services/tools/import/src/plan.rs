@@ -153,8 +153,8 @@ impl Planner {
         let wanted: Vec<&Topic> = there.values().filter(|topic| self.wants(topic)).collect();
         if wanted.is_empty() {
             return Err(ImportError::Input(format!(
-                "none of the {} topics visible to this Kafka user is selected; a pattern is a regular \
-                 expression that must match the entire name, such as 'shop\\..*'",
+                "the selection matches none of the {} topics visible to this Kafka user. A pattern is a \
+                 regular expression that must match the entire name, such as 'shop\\..*'",
                 there.len()
             )));
         }
@@ -258,7 +258,8 @@ impl Planner {
         let is_own = plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
         if is_own && name == plan.topic {
             return Err(
-                "the topic is a stream of the destination cluster: set --bootstrap-server to a Kafka broker"
+                "the topic is a stream of the destination cluster, so it cannot be imported; point \
+                 --bootstrap-server at a Kafka broker"
                     .to_owned(),
             );
         }

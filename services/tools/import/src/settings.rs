@@ -81,7 +81,8 @@ impl Settings {
         let (signs_in, encrypts) = match protocol.as_deref() {
             None if first(properties, &["sasl.jaas.config", "sasl.password"]).is_some() => {
                 return Err(
-                    "a password is set but security.protocol is not: set it to SASL_SSL or SASL_PLAINTEXT"
+                    "the configuration has a password but no security.protocol; set security.protocol to \
+                     SASL_SSL or SASL_PLAINTEXT"
                         .to_owned(),
                 );
             }

@@ -134,14 +134,15 @@ pub(crate) async fn read(
     search.tail(end, noted, only_copies).ok_or_else(|| {
         let vouch = match search.first {
             None => {
-                "If nothing but imports has ever published to the stream, resume with --assume-import-only. "
+                "If only imports have published to the stream, resume with --assume-import-only. "
             }
             Some(_) => "",
         };
         ImportError::Input(format!(
-            "cannot resume: the events imported into partition {partition} of stream {stream} were \
-             deleted, and the previous import did not record its progress. {vouch}If the migration is \
-             finished, exclude the topic. Otherwise, import the topic into another stream with --rename"
+            "cannot resume the import into partition {partition} of stream {stream}: the imported events \
+             were deleted, and the previous import did not record its progress. {vouch}If the migration \
+             is finished, exclude the topic. Otherwise, import the topic into another stream with \
+             --rename"
         ))
     })
 }

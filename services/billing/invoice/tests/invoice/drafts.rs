@@ -116,10 +116,10 @@ fn a_day_without_prices_keeps_its_month_and_the_next_from_being_sealed() {
     world.on("01-09").requests(SHOP, 1).on("03-01");
     let error = draft(&world.books, 1, month("01")).unwrap_err();
     assert!(
-        error.reason == Reason::BadRateCard && error.message.contains("2026-01-09, which has requests"),
+        error.reason == Reason::BadRateCard && error.message.contains("2026-01-09, a day with requests"),
         "{error}"
     );
-    assert!(is_due(&world.books, 1, month("02")).unwrap_err().message.contains("no period covers"));
+    assert!(is_due(&world.books, 1, month("02")).unwrap_err().message.contains("has no period for"));
     assert_eq!(unbilled(&world.books, 1, month("03")), [month("01")]);
 }
 

@@ -126,7 +126,7 @@ fn a_number_that_stays_missing_is_an_alarm_until_it_comes() {
         only(
             &ledger,
             "reports",
-            "2 of the usage reports of node 1, boot 1, are missing, starting at number 2"
+            "2 of the usage reports of node 1 (boot 1) are missing, starting at report 2"
         )
         .alarm
     );

@@ -42,7 +42,7 @@ pub(super) fn fit(mapping: &Mapping, record: &Record, now: Timestamp) -> Fit {
         Err(fit) => fit,
         // With another time it would be billed in another period.
         Ok(used) if now.0.saturating_sub(used.from.0) > OLDEST_MS => Fit::No(format!(
-            "the usage is from {}, and Stripe rejects usage older than 35 days; bill this usage \
+            "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
              manually, or skip it with `since`",
             rfc3339(used.from)
         )),

@@ -100,7 +100,7 @@ impl Postgres {
         Box::pin(timeout(QUERY_TIMEOUT, checked)).await.unwrap_or_else(|_| Err(silent())).map_err(|error| {
             match error {
                 NotTaken::Later { why, .. } | NotTaken::Refused(why) => why,
-                NotTaken::Elsewhere(_) => "the database is at a different position".to_owned(),
+                NotTaken::Elsewhere(_) => "the database records a different export position than the state file".to_owned(),
             }
         })
     }
@@ -121,7 +121,7 @@ impl Postgres {
             }
             Some((_, version)) if version > tables::VERSION => {
                 return Err(NotTaken::later(format!(
-                    "a newer release has migrated the tables in schema {schema}; use that release"
+                    "the tables in schema {schema} were migrated by a newer release of Meridian; run that release"
                 )));
             }
             Some((_, version)) => version,

@@ -25,7 +25,8 @@ pub enum IndexError {
         error: RowError,
     },
     /// Rows without a format: not an index, or its making was tampered with.
-    #[error("the index has rows but no format marker, so Meridian did not create it; use an empty directory")]
+    #[error("the index directory contains data that is not a Meridian index (the format version is missing); use \
+     an empty directory")]
     NoFormat,
     /// The index is of a newer version.
     #[error("the index has format {found}, but this release supports up to {known}: run the newer release")]
@@ -97,7 +98,7 @@ pub enum IndexError {
         seq: Seq,
     },
     /// A frame is stored again that is not applied, or is not the one that is.
-    #[error("frame {seq} of shard {shard} differs from the applied frame: its location was not changed")]
+    #[error("cannot update the location of frame {seq} of shard {shard}: the frame differs from the applied frame")]
     NotApplied {
         /// The shard.
         shard: ShardId,

@@ -58,7 +58,7 @@ pub enum WriteError {
     #[error("the disk failed and its contents are unknown, so this process must exit: {0}")]
     Fatal(#[source] io::Error),
     /// An entry that no file can hold. Nothing was written.
-    #[error("a write of {bytes} bytes does not fit in a volume file, which holds at most {max}")]
+    #[error("a write of {bytes} bytes does not fit in a volume file; the maximum is {max} bytes")]
     TooLarge {
         /// The round's length.
         bytes: u64,

@@ -229,10 +229,10 @@ impl Reserve {
                 tracing::warn!(
                     given_up = self.piece,
                     left = last * self.piece,
-                    "the disk is full and part of its reserve was released: free some space soon"
+                    "the disk is full, so the node released part of its reserved space; free some space soon"
                 );
             }
-            Err(error) => tracing::warn!(%error, "the disk is full, and releasing its reserve failed"),
+            Err(error) => tracing::warn!(%error, "the disk is full, and the node failed to release its reserved space"),
         }
     }
 }

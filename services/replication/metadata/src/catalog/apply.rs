@@ -223,7 +223,7 @@ impl Catalog {
             return Err(refuse(
                 Code::VersionConflict,
                 format!(
-                    "stream {} is at version {}, not {expected}; read the stream again and retry",
+                    "stream {} is at version {}, not {expected}; fetch the stream's current settings and retry",
                     stream.name, stream.version
                 ),
             ));

@@ -62,8 +62,8 @@ fn check_event(event: &Bytes, waiting: usize) -> Result<(), Refusal> {
     }
     if waiting >= WAITING {
         let message = format!(
-            "{WAITING} audit events are already pending and no region can publish them; bring a region \
-             back online, then try again"
+            "{WAITING} audit events are already pending, and no region is available to publish them; \
+             bring a region back online, then try again"
         );
         return Err(refuse(Code::AuditFull, message));
     }

@@ -132,7 +132,8 @@ impl Billing {
         let Some(version) = self.card(name).map(|row| row.card.version) else { return Ok(false) };
         if let Some(row) = self.organisations().find(|row| row.organisation.rate_card == name) {
             let message = format!(
-                "organisation {} uses rate card {name}; assign another rate card to the organisation first",
+                "rate card {name} is assigned to organisation {}; assign another rate card to the \
+                 organisation first",
                 row.organisation.name
             );
             return Err(refuse(Code::CardInUse, message));
@@ -189,7 +190,7 @@ impl Billing {
         self.check_metered()?;
         self.check_terms(under)?;
         if note.kind() != v1::invoice::Kind::CreditNote || note.corrects.is_empty() {
-            return Err(malformed("a credit note must name the invoice that it corrects"));
+            return Err(malformed("a credit note must specify the invoice that it corrects"));
         }
         self.credit_notes += 1;
         let number = invoice_number(note.kind(), self.credit_notes);

@@ -349,7 +349,7 @@ impl TryFrom<v1::CatalogDeletion> for Deletion {
     type Error = Refusal;
 
     fn try_from(wire: v1::CatalogDeletion) -> Result<Self, Refusal> {
-        let stream = wire.stream.ok_or_else(|| malformed("the deletion names no stream"))?;
+        let stream = wire.stream.ok_or_else(|| malformed("the deletion does not specify a stream"))?;
         let unheard = wire.unheard.into_iter();
         Ok(Self {
             stream: Arc::new(stream.try_into()?),

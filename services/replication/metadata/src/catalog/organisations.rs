@@ -76,7 +76,7 @@ impl Catalog {
                 (_, 0) => "already exists".to_owned(),
                 _ => format!("is at version {version}, not {expected}"),
             };
-            let message = format!("organisation {} {is}; read the organisation again and retry", wanted.name);
+            let message = format!("organisation {} {is}; fetch the organisation's current settings and retry", wanted.name);
             return Err(refuse(Code::VersionConflict, message));
         }
         wanted.owners.sort();

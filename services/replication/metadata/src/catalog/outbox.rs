@@ -50,9 +50,8 @@ impl Outbox {
             return Ok(());
         }
         let message = format!(
-            "{} billing changes are waiting to be written to system/usage, so new billing changes are \
-             rejected; run `meridian check` to see why regions cannot store or mirror events, then try \
-             again",
+            "cannot accept billing changes: {} earlier changes are still waiting to be written to \
+             system/usage. Run `meridian check` to find the cause, then try again",
             self.waiting.size()
         );
         Err(refuse(Code::FactsFull, message))

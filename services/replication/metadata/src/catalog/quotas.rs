@@ -30,7 +30,7 @@ impl QuotaHolder {
         match (tenant.is_empty(), name.is_empty()) {
             (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| bad_name(&error)),
             (true, false) => principal(name).map(Self::Principal),
-            _ => Err(malformed("a quota must name exactly one tenant or one principal")),
+            _ => Err(malformed("a quota must specify exactly one tenant or one principal")),
         }
     }
 }

@@ -93,8 +93,8 @@ impl Catalog {
             let fits = |held: &Vec<Seq>| held.len() == usize::from(row.shards);
             if !is_over || !fits(&past.elsewhere) || !past.held.values().all(fits) {
                 return Err(malformed(format!(
-                    "incarnation {incarnation} of region {} has not ended, or the request does not give \
-                     an end position for each of its {} shards",
+                    "cannot record the end of incarnation {incarnation} of region {}: the incarnation \
+                     must have ended, and the request must give an end position for each of its {} shards",
                     row.name, row.shards
                 )));
             }
@@ -156,9 +156,9 @@ impl Catalog {
             return Err(refuse(
                 Code::RegionHealthy,
                 format!(
-                    "region {} does not need a restore: {left} of the {} voters (of the region or of one \
-                     shard) remain, which is a majority; start the remaining nodes, or replace the \
-                     lost nodes one at a time",
+                    "region {} does not need a restore: {left} of the {} voters remain, which is a \
+                     majority (counted for the region or for one shard). Start the remaining nodes, or \
+                     replace the lost nodes one at a time",
                     region.name,
                     voted.len()
                 ),

@@ -70,7 +70,7 @@ impl Driver {
         } else if self.liveness.is_full(leader.node) {
             "the leader's disk is full"
         } else {
-            "the elected node does not lead"
+            "the elected node is not acting as leader"
         }
     }
 

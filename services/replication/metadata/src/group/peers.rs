@@ -129,7 +129,7 @@ impl<M: Machine> Peers<M> {
         }
         if header.to_node != self.me.node.0 {
             return refuse(format!(
-                "this is node {}, not {}; an address points to the wrong node",
+                "the message reached node {}, but is addressed to node {}; an address points to the wrong node",
                 self.me.node, header.to_node
             ));
         }

@@ -20,7 +20,7 @@ pub(super) fn narrow<T: TryFrom<u32>>(field: &str, value: u32) -> Result<T, Refu
 }
 
 pub(super) fn shard(wire: Option<v1::ShardRef>) -> Result<ShardId, Refusal> {
-    let wire = wire.ok_or_else(|| malformed("the change names no shard"))?;
+    let wire = wire.ok_or_else(|| malformed("the change does not specify a shard"))?;
     ShardId::try_from(&wire).map_err(|error| malformed(error.to_string()))
 }
 

@@ -53,7 +53,8 @@ impl Placement {
             return Err(refuse(
                 Code::StaleEpoch,
                 format!(
-                    "shard {shard} has started epoch {}; a new epoch must be higher, but got {epoch}",
+                    "cannot start epoch {epoch} of shard {shard}: the epoch must be higher than the \
+                     current epoch, {}",
                     row.begun
                 ),
             ));
@@ -68,7 +69,7 @@ impl Placement {
             return Err(refuse(
                 Code::StaleEpoch,
                 format!(
-                    "shard {shard} has started epoch {}; cannot elect a leader in epoch {epoch}",
+                    "cannot elect a leader of shard {shard} in epoch {epoch}: the current epoch is {}",
                     row.begun
                 ),
             ));
@@ -103,8 +104,8 @@ impl Placement {
             return Err(refuse(
                 Code::StaleEpoch,
                 format!(
-                    "shard {shard} has started epoch {}; only that epoch's leader can confirm the \
-                     replica set, not the leader of epoch {epoch}",
+                    "the leader of epoch {epoch} cannot confirm the replica set of shard {shard}: the \
+                     current epoch is {}",
                     row.begun
                 ),
             ));

@@ -172,7 +172,8 @@ fn check_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome
     Err(refuse(
         Code::VersionConflict,
         format!(
-            "the replica set of shard {shard} is at version {}, not {version}; read it again and retry",
+            "the replica set of shard {shard} is at version {}, not {version}; fetch the current replica \
+             set and retry",
             row.version
         ),
     ))

@@ -93,8 +93,8 @@ impl Gateway {
     pub(crate) async fn require_feature_level(&self, level: u32) -> Result<(), ApiError> {
         if self.catalog().state().feature_level() < level && self.catalog().leader().is_none() {
             let message = format!(
-                "cannot raise the cluster to feature level {level}, which this feature requires: the \
-                 catalog has no leader. Retry when a majority of the regions is reachable"
+                "cannot raise the cluster to feature level {level}: the catalog has no leader. The \
+                 request requires that level; retry when a majority of the regions is reachable"
             );
             return Err(
                 ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1))
@@ -116,7 +116,7 @@ impl Gateway {
             }
             if let Some(node) = state.nodes().find(|node| node.max_feature_level < to) {
                 let message =
-                    format!("node {} runs a release that does not support this feature; upgrade it", node.id);
+                    format!("node {} runs a release that does not support this feature; upgrade the node", node.id);
                 return Err(ApiError::new(Reason::CatalogRefused, message));
             }
             self.propose_change(Change::RaiseFeatureLevel(next)).await?;

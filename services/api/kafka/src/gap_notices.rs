@@ -93,12 +93,12 @@ impl GapNotices {
             notices.sent.insert(key, now);
             let notice = match state {
                 State::Stalled | State::Unspecified => {
-                    "the consumer is waiting for a transaction of an unreachable region"
+                    "the consumer is waiting for an open transaction from an unreachable region"
                 }
                 State::Skipped => "the consumer is about to miss a transaction whose outcome is unknown",
                 // It is about to read those events, so it is not told later either.
                 State::Committed if from <= first => continue,
-                State::Committed => "the consumer may have missed a skipped transaction that was committed",
+                State::Committed => "the consumer may have missed the events of a transaction that was skipped and later committed",
             };
             is_new = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));

@@ -26,13 +26,13 @@ pub struct Grant {
 pub enum Misplaced {
     /// On a single consumer group.
     #[error(
-        "{0} cannot be granted on a consumer group, which is read-only: grant consumer or viewer on {1}, \
-         or grant {0} on its stream"
+        "{0} cannot be granted on a consumer group; grant consumer or viewer on {1}, or grant {0} on the \
+         group's stream"
     )]
     OnGroup(Role, Resource),
     /// Billing on less than all.
     #[error(
-        "billing can be granted only on `cluster`; to let a principal see the invoices of one \
+        "billing can be granted only on `cluster`. To let a principal see the invoices of one \
          organisation, make the principal an owner of that organisation"
     )]
     Billing,
@@ -114,8 +114,7 @@ impl Denied {
             Some(role) => format!(
                 "the smallest sufficient grant is `meridian grant create {principal} {role} {resource}`"
             ),
-            None => "this permission cannot be granted, because only the cluster itself writes to and \
-                 changes system streams"
+            None => "this permission cannot be granted, because only the cluster itself can change system streams"
                 .to_owned(),
         }
     }

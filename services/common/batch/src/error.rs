@@ -34,8 +34,8 @@ pub enum BatchError {
     Magic(i8),
     /// The checksum does not match, so the batch is corrupt.
     #[error(
-        "batch is corrupt: its stored CRC-32C is {stored:#010x}, but the computed one is \
-         {computed:#010x}; send it again"
+        "batch is corrupt: its stored CRC-32C is {stored:#010x}, but the computed CRC-32C is \
+         {computed:#010x}; send the batch again"
     )]
     Crc {
         /// The checksum in the header.
@@ -98,7 +98,7 @@ pub enum BatchError {
     BaseTimestamp(i64),
     /// The header's `maxTimestamp` does not match the events. Nodes [correct](crate::accept) this in incoming batches,
     /// but never in stored ones.
-    #[error("maxTimestamp is {stored}, but the latest event has {computed}")]
+    #[error("maxTimestamp is {stored}, but the latest event timestamp in the batch is {computed}")]
     MaxTimestamp {
         /// The value of `maxTimestamp`.
         stored: i64,

@@ -14,8 +14,8 @@ const MARK: char = '_';
 /// An id that no name stands for: it is empty, or too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a group id must have 1 to {most} bytes; if it is not a valid stream name, the limit is {escaped} \
-     bytes, and each byte outside a-z A-Z 0-9 . - counts as three",
+    "a group id must have 1 to {most} bytes. If the id is not a valid stream name, the limit is \
+     {escaped} bytes, and each byte outside a-z A-Z 0-9 . - counts as three",
     most = NAME_BYTES,
     escaped = NAME_BYTES - ESCAPED.len()
 )]

@@ -58,7 +58,8 @@ pub enum TlsError {
     },
     /// A private key that is protected by a passphrase.
     #[error(
-        "{} is encrypted with a passphrase, which is not supported; decrypt it with `openssl pkey -in {} -out NEW.key`",
+        "{} is encrypted with a passphrase, which is not supported; decrypt the key with `openssl pkey \
+         -in {} -out NEW.key`",
         key.display(),
         key.display()
     )]
@@ -123,7 +124,7 @@ pub enum TlsError {
     },
 
     /// A certificate that was good once.
-    #[error("{holder} expired at {} (the local clock reads {}); renew it, or correct the clock", clock(*expired), clock(*now))]
+    #[error("{holder} expired at {} (the local clock reads {}); renew the certificate, or correct the clock", clock(*expired), clock(*now))]
     Expired {
         /// Whose.
         holder: Holder,
@@ -159,7 +160,7 @@ pub enum TlsError {
     },
     /// A certificate of a CA that is not ours.
     #[error(
-        "{holder} is signed by an unknown CA, which is not among {known}; add the signing CA's \
+        "{holder} is signed by an unknown CA, which is not among {known}. Add the signing CA's \
          certificate to the trusted CAs, or use a certificate from a trusted CA"
     )]
     UnknownAuthority {
@@ -180,7 +181,7 @@ pub enum TlsError {
     /// A CA's certificate in the place of a leaf certificate.
     #[error(
         "{holder} is a CA certificate (basicConstraints CA:TRUE), and cannot identify a server or a \
-         client; issue a leaf certificate with CA:FALSE, and put the leaf certificate first in the file"
+         client. Issue a leaf certificate with CA:FALSE, and put the leaf certificate first in the file"
     )]
     AuthorityAsLeaf {
         /// Holder of the certificate.
@@ -233,8 +234,8 @@ pub enum TlsError {
     },
     /// A user, a service or a server where a node is expected.
     #[error(
-        "{holder} is for {name}, but this listener accepts only nodes; applications and users must \
-         connect to the client listener, and a node needs a node certificate"
+        "{holder} is for {name}, but this listener accepts only nodes. Connect applications and users to \
+         the client listener. For a node, use a node certificate"
     )]
     NotANode {
         /// Whose.
@@ -266,8 +267,9 @@ pub enum TlsError {
 
     /// A node that showed no certificate.
     #[error(
-        "the connecting node presented no certificate, but mutual TLS is required; on that node, set \
-         `tls.peer_cert` and `tls.peer_key`, and set `tls.peer_mode` to \"prefer\" or \"require\""
+        "the connecting node presented no certificate, but mutual TLS is required. On that node, \
+         configure `tls.peer_cert` and `tls.peer_key`, and set `tls.peer_mode` to \"prefer\" or \
+         \"require\""
     )]
     NoCertificateShown,
     /// A caller that does not encrypt.

@@ -210,7 +210,7 @@ impl Store {
         };
         if was_said == Some(false) {
             self.failed_reloads.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(listener = self.name(), %error, "failed to load the changed certificates; still using the previous ones");
+            tracing::warn!(listener = self.name(), %error, "failed to load the changed certificates; still using the previous certificates");
         }
         looked.useless = Some((found, was_said.is_some()));
         Err(error)
@@ -237,10 +237,11 @@ impl Store {
         *warned = Some((own.names.not_after, Instant::now()));
         let file = self.files.certificate.as_deref().unwrap_or(Path::new("")).display();
         if left.is_zero() {
-            tracing::error!(%file, "the certificate has expired and is being rejected: replace the file, which is reloaded automatically");
+            tracing::error!(%file, "the certificate has expired and is being rejected; replace the certificate file (no restart \
+             is needed)");
         } else {
             let hours = left.as_secs() / 3600;
-            tracing::warn!(%file, hours, "the certificate expires soon: replace the file, which is reloaded automatically");
+            tracing::warn!(%file, hours, "the certificate expires soon; replace the certificate file (no restart is needed)");
         }
     }
 
@@ -316,7 +317,7 @@ impl Store {
         self.check_own_among_nodes().err().map(|error| error.to_string()).or_else(|| {
             let refused_by = self.refused_by.lock().unwrap_or_else(PoisonError::into_inner);
             let recent = refused_by.iter().find(|(_, (_, at))| at.elapsed() < REFUSAL_TTL);
-            recent.map(|(node, (why, _))| format!("node {node} refused it: {why}"))
+            recent.map(|(node, (why, _))| format!("node {node} refused the certificate: {why}"))
         })
     }
 

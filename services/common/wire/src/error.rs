@@ -60,7 +60,7 @@ macro_rules! reasons {
 reasons! {
     /// A field is missing or out of range.
     InvalidArgument = "INVALID_ARGUMENT" => InvalidArgument:
-        "Correct the field that the message names.",
+        "Correct the field given in the error message.",
     /// A stream, tenant or region name is invalid.
     BadName = "BAD_NAME" => InvalidArgument:
         "Use only letters, digits, `.`, `_` and `-` in the name.",
@@ -96,19 +96,21 @@ reasons! {
         "Provide a valid API key, as `authorization: Bearer mk_…`, or a client certificate. The message says why authentication failed.",
     /// The principal does not have a required permission.
     PermissionDenied = "PERMISSION_DENIED" => PermissionDenied:
-        "Ask an owner to grant the permission. The message names the smallest sufficient grant.",
+        "Ask an owner to grant the permission. The error message shows the smallest sufficient grant.",
     /// The consumer group does not exist on the stream.
     GroupNotFound = "GROUP_NOT_FOUND" => NotFound:
-        "Correct the name; `meridian group list` shows the existing groups. A group is created when its first member joins.",
+        "Run `meridian group list` to check the group's name and region. If the group is new, start a \
+         consumer in the group to create it.",
     /// A consumer group with this name already exists with a different scope.
     GroupExists = "GROUP_EXISTS" => AlreadyExists:
         "Choose another name, or delete the group.",
     /// The consumer group has active members.
     GroupInUse = "GROUP_IN_USE" => FailedPrecondition:
-        "Stop the members that the message names, or wait until their sessions expire.",
+        "Stop the members listed in the error message, or wait until their sessions expire.",
     /// Another process joined the group with the same instance id and replaced this member.
     GroupMemberFenced = "GROUP_MEMBER_FENCED" => FailedPrecondition:
-        "Stop this member: the other process now owns the partitions. To run both, give each a unique instance id.",
+        "Stop this member: the other process now owns the partitions. To run both processes, give each a \
+         unique instance id.",
     /// The lease expired, and the event was leased to another worker or already settled.
     LeaseLost = "LEASE_LOST" => FailedPrecondition:
         "Stop processing the event. Extend leases before they expire, or request longer leases.",
@@ -135,7 +137,7 @@ reasons! {
         "Send the preceding batches first. If they were already acknowledged, call `InitProducer`.",
     /// The node has reached a resource limit and is temporarily rejecting requests.
     Overloaded = "OVERLOADED" => ResourceExhausted:
-        "Reduce the load, or raise the setting that the message names.",
+        "Reduce the load, or raise the setting given in the error message.",
     /// A tenant or principal exceeded a quota. The details `quota`, `limit` and `excess` name the quota and the amounts.
     QuotaExceeded = "QUOTA_EXCEEDED" => ResourceExhausted:
         "Retry after the delay given in the error, reduce usage, or raise the quota with `meridian quota set`.",
@@ -147,16 +149,18 @@ reasons! {
         "Start metering with `meridian billing start`.",
     /// The organisation, rate card, invoice or invoice line does not exist.
     BillingNotFound = "BILLING_NOT_FOUND" => NotFound:
-        "Correct the name or number. The message says how to list the existing ones.",
+        "Correct the name or number. The error message shows how to list the valid names or numbers.",
     /// A rate card cannot be parsed, has a gap or an overlap, or has no price for some billable usage.
     BadRateCard = "BAD_RATE_CARD" => InvalidArgument:
-        "Correct the problem that the message names. `meridian rate-card check` validates a file.",
+        "Correct the problem described in the error message. To validate a file, run `meridian rate-card check`.",
     /// The change affects a month that is already invoiced.
     MonthSealed = "MONTH_SEALED" => FailedPrecondition:
-        "Start new prices after that month. To correct a sealed invoice, issue a credit note.",
+        "Make the new prices take effect after the invoiced month. To correct a sealed invoice, issue a \
+         credit note.",
     /// The month has not ended in all regions, or an earlier month is not invoiced yet.
     MonthOpen = "MONTH_OPEN" => FailedPrecondition:
-        "Wait for the condition that the message names, or seal the earlier month first.",
+        "Wait until the month has ended in all regions, or seal the earlier month first. The error \
+         message shows which applies.",
     /// Free disk space has fallen to the reserve.
     DiskFull = "DISK_FULL" => ResourceExhausted:
         "Enlarge the disk, or move shards to nodes with free space. Publishing resumes automatically.",
@@ -174,19 +178,20 @@ reasons! {
         "Reconnect and resume from your last position. The Rust client does this automatically.",
     /// The node cannot reach any node in its region that serves the shard.
     ShardUnreachable = "SHARD_UNREACHABLE" => Unavailable:
-        "Start the nodes that the message names.",
+        "Start the nodes listed in the error message.",
     /// The request names a node that does not exist in the cluster.
     NodeNotFound = "NODE_NOT_FOUND" => NotFound:
         "Specify a node that `meridian node list` shows.",
     /// The request is addressed to another node, which the receiving node cannot reach.
     NodeUnreachable = "NODE_UNREACHABLE" => Unavailable:
-        "Start that node, or repair the network between the two nodes.",
+        "Start the unreachable node, or repair the network between the two nodes.",
     /// The catalog has no reachable leader.
     CatalogUnavailable = "CATALOG_UNAVAILABLE" => Unavailable:
         "Start nodes until a majority of the regions is reachable. Publishing and reading are not affected.",
     /// The change was not applied because it could not be recorded in the audit stream.
     AuditUnavailable = "AUDIT_UNAVAILABLE" => Unavailable:
-        "Retry the request. If the error persists, fix the problem that the message names: either the region or the catalog must be able to store the record.",
+        "Retry the request. If the error persists, fix the problem described in the error message. \
+         Either the region or the catalog must be able to store the audit record.",
     /// The catalog rejected the change.
     CatalogRefused = "CATALOG_REFUSED" => FailedPrecondition:
         "Follow the instructions in the message. Nothing was changed.",
@@ -210,7 +215,7 @@ reasons! {
         "Format an empty data directory with a new node id.",
     /// The two sides have no protocol version in common.
     VersionUnsupported = "VERSION_UNSUPPORTED" => FailedPrecondition:
-        "Upgrade the older side.",
+        "Upgrade the client or node that runs the older release.",
     /// An unexpected internal error occurred.
     Internal = "INTERNAL" => Internal:
         "Check the node's log for details, and report the bug.",

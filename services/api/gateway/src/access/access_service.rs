@@ -45,7 +45,7 @@ fn read_token<T: FromStr>(token: &str) -> Result<Option<T>, ApiError> {
 
 fn read_grant(grant: Option<v1::Grant>) -> Result<Grant, ApiError> {
     let grant =
-        grant.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request is missing the grant"))?;
+        grant.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "invalid request: the `grant` field is required"))?;
     Ok(Grant {
         principal: read(&grant.principal)?,
         role: read(&grant.role)?,
@@ -261,9 +261,9 @@ impl AccessApi {
                 return Ok(());
             }
             let message = format!(
-                "cannot create this grant: node {} is too old to support home tenants, so clients of \
-                 {principal} that do not specify a tenant would stop working. Upgrade the node, or ask a \
-                 cluster owner to create the grant",
+                "cannot create this grant: node {} is too old to support home tenants. The grant would \
+                 break the clients of {principal} that do not specify a tenant. Upgrade the node, or ask \
+                 a cluster owner to create the grant",
                 node.id
             );
             return Err(ApiError::new(Reason::CatalogRefused, message));
@@ -283,8 +283,8 @@ impl AccessApi {
         let expires_at = (request.expires_at_ms > 0).then_some(Timestamp(request.expires_at_ms));
         if let Some(end) = expires_at.filter(|end| *end <= now) {
             let message = format!(
-                "the key's expiry time is in the past: expires_at_ms is {} and this node's clock reads \
-                 {}; specify a later time, and check the client's clock",
+                "the API key's expiry time is in the past: expires_at_ms is {}, and the current time on \
+                 this node is {}. Specify a later time, and check the client's clock",
                 end.0, now.0
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));

@@ -77,8 +77,8 @@ impl Gateway {
         let more = if tenants.len() > NAMED { ", …" } else { "" };
         let names: Vec<&str> = tenants.iter().take(NAMED).map(TenantName::as_str).collect();
         let message = format!(
-            "the request does not specify a tenant, and {principal} has access to several; specify one \
-             of {}{more}",
+            "the request does not specify a tenant, and {principal} has access to several tenants; \
+             specify one of {}{more}",
             names.join(", ")
         );
         Err(ApiError::new(Reason::InvalidArgument, message))

@@ -38,11 +38,11 @@ pub(crate) enum CallerRefused {
     NoAccount(PrincipalName),
     /// The same whether there is such a principal or not, and whatever keys it has.
     #[error(
-        "the password is mistyped, revoked or expired, or is not a SCRAM-enabled API key of {0}. The \
-         username must be the key's principal, such as billing or user:ada@example.com. A key is \
-         SCRAM-enabled only if the cluster accepted Kafka clients, and all nodes supported SCRAM, when \
-         the key was created. If your key is older, create a new key with `meridian api-key create {0}`, \
-         or set sasl.mechanism to PLAIN"
+        "cannot authenticate {0} with SCRAM. Check that the password is a valid API key, and that the \
+         username is the key's principal, such as billing or user:ada@example.com. A key does not work \
+         with SCRAM if it was created before the cluster accepted Kafka clients or before all nodes \
+         supported SCRAM. In that case, create a new key with `meridian api-key create {0}`, or set \
+         sasl.mechanism to PLAIN"
     )]
     NotProven(String),
     #[error(

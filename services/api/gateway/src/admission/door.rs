@@ -75,9 +75,9 @@ fn with_founding(
         && is_split_brain(theirs.as_bytes(), founding.as_bytes())
     {
         let message = format!(
-            "split brain: node {} belongs to cluster bootstrap {founding}, but this client previously \
-             used bootstrap {}. If the cluster was rebuilt on purpose, restart the client. Otherwise, \
-             stop the nodes of one of the two clusters",
+            "split brain: node {} belongs to cluster {founding}, but this client previously connected to \
+             a separately bootstrapped cluster, {}. If the cluster was rebuilt on purpose, restart the \
+             client. Otherwise, stop the nodes of one of the two clusters",
             gateway.me().node,
             String::from_utf8_lossy(theirs.as_bytes())
         );

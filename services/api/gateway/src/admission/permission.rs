@@ -77,7 +77,7 @@ impl Gateway {
             // The service says so, too, but a call that is not in the table is nobody's.
             return Err(ApiError::new(
                 Reason::PermissionDenied,
-                format!("no principal is allowed to call {path}"),
+                format!("cannot call {path}: this method is not available to any principal"),
             ));
         };
         let known = Known { principal, by, connection, needs, on: Mutex::new(None) };

@@ -126,8 +126,8 @@ impl Gateway {
         };
         let message = format!(
             "cannot apply the change, because its audit record could not be stored in this region ({}) \
-             or in the catalog ({}). Either the region or the catalog needs a majority of its nodes \
-             running with free disk space",
+             or in the catalog ({}). Check that a majority of the nodes of the region, or of the \
+             catalog, is running and has free disk space",
             lane.reason, catalog.reason
         );
         Err(ApiError::new(Reason::AuditUnavailable, message).retry_after(Duration::from_secs(1)))

@@ -80,7 +80,7 @@ impl Gateway {
         let changed = self.change_billing(change).await?.changed;
         let state = self.catalog().state();
         let row = state.billing().card(&card.name);
-        let row = row.ok_or_else(|| again(&format!("rate card {} was deleted concurrently", card.name)))?;
+        let row = row.ok_or_else(|| again(&format!("rate card {} was deleted by another request while this request was running", card.name)))?;
         Ok(v1::PutRateCardResponse { rate_card: Some(v1::RateCard::clone(&row.card)), changed })
     }
 
@@ -91,7 +91,7 @@ impl Gateway {
         let v1::ListRateCardsRequest { page_size, page_token, name, version } = request;
         if version > 0 && name.is_empty() {
             return Err(invalid(
-                "a version was specified without a rate card; specify the name of a rate card",
+                "invalid request: `version` requires `name`; specify the name of the rate card",
             ));
         }
         let sight = self.sight()?;

@@ -22,7 +22,7 @@ pub(super) fn bad_token() -> ApiError {
 
 /// What a request cannot do without.
 pub(super) fn given<T>(field: Option<T>, what: &str) -> Result<T, ApiError> {
-    field.ok_or_else(|| invalid(format!("the request is missing the {what}")))
+    field.ok_or_else(|| invalid(format!("invalid request: the `{what}` field is required")))
 }
 
 pub(super) fn read_month(text: &str) -> Result<Month, ApiError> {

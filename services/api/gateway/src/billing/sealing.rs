@@ -52,8 +52,8 @@ fn check_begun(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiEr
         return Ok(());
     }
     let message = format!(
-        "no region has sealed its usage up to {month} yet. If the month has just started, wait a few \
-         minutes. Otherwise, check this node's clock"
+        "cannot seal invoices for {month}: usage metering has not reached that month in any region. If \
+         the month has just started, wait a few minutes. Otherwise, check this node's clock"
     );
     Err(ApiError::new(Reason::MonthOpen, message))
 }
@@ -68,9 +68,9 @@ fn check_over(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiErr
         through => format!("has sealed its usage only up to {}", Day::of(through)),
     };
     let message = format!(
-        "{month} has not ended in all regions: according to this node, region {} {has}. Wait until \
-         `meridian billing status` shows that region in the next month. Alternatively, seal early; the \
-         remaining usage is then billed on the next invoice",
+        "{month} has not ended in all regions: region {} {has}. Wait until `meridian billing status` \
+         shows that region in the next month. If you seal early instead, the remaining usage is billed \
+         on the next invoice",
         region.name
     );
     Err(ApiError::new(Reason::MonthOpen, message).with("region", &region.name))
@@ -133,8 +133,8 @@ impl Round {
         if let Some(sealed) = own.find(|one| one.kind() == v1::invoice::Kind::Invoice && one.month == month) {
             if wanted.is_final && !sealed.is_final {
                 let message = format!(
-                    "{month} is already sealed as {}, which is not a final invoice; wait until {} has \
-                     started, then seal that month as final",
+                    "{month} is already sealed as {}, which is not a final invoice. To issue a final \
+                     invoice, wait until {} has started, then seal that month as final",
                     sealed.number,
                     wanted.month.next()
                 );
@@ -166,7 +166,7 @@ impl Gateway {
         let is_final = !final_month.is_empty();
         if is_final && (organisation.is_empty() || !month.is_empty()) {
             return Err(invalid(
-                "a final invoice requires an organisation and final_month; do not set month",
+                "to seal a final invoice, specify `organisation` and `final_month`, and omit `month`",
             ));
         }
         let month = if is_final { final_month } else { month };

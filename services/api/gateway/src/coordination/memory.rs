@@ -63,8 +63,8 @@ impl Memory {
     pub fn full(&self) -> ApiError {
         let limit = self.limit;
         let message = format!(
-            "the consumer groups and work queues that this node coordinates have reached their memory \
-             limit of {limit} bytes; try again, reduce the number of leased and delayed events, or raise \
+            "this node has reached its memory limit of {limit} bytes for consumer groups and work \
+             queues; try again, reduce the number of leased and delayed events, or raise \
              limits.group_bytes"
         );
         ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit).retry_after(RETRY_AFTER)

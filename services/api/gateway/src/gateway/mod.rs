@@ -363,10 +363,9 @@ impl Gateway {
         let message = if self.is_draining() {
             "this node is stopping; try again, or use another node"
         } else if self.reads_alone() {
-            "this node cannot find its shard leaders, or has not caught up with writes that it missed. \
-             To recover, a majority of the region's nodes must be running and connected. Until then, the \
-             node rejects writes and serves only reads from the start or from a cursor. Try again, or \
-             use another node"
+            "this node cannot find its shard leaders, or is still catching up. The node rejects writes, \
+             and serves only reads from the start or from a cursor. Try again, or use another node. For \
+             this node to recover, a majority of the region's nodes must be running and connected"
         } else {
             "this node is starting; try again, or use another node"
         };

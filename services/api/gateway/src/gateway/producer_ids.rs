@@ -32,7 +32,7 @@ impl ProducerIds {
         if count >> COUNTER_BITS != 0 || boot >> BOOT_BITS != 0 || node >> NODE_BITS != 0 {
             return Err(ApiError::new(
                 Reason::Overloaded,
-                "this node has run out of producer ids; restart it",
+                "this node has run out of producer ids; restart the node",
             ));
         }
         let id = node << (BOOT_BITS + COUNTER_BITS) | boot << COUNTER_BITS | count;

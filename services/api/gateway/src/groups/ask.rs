@@ -104,7 +104,8 @@ impl Gateway {
             Some(Ask::Get(_)) => self.ask_coordinator(&id, request).await,
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
-                "nodes of other regions may only read a group's state",
+                "a node of another region cannot change this group: only requests for the group's state \
+                 are allowed",
             )),
         };
         let answer = answer.unwrap_or_else(|error| Answer::Error(error.into()));

@@ -89,7 +89,7 @@ impl Desk {
         })?;
         let repeated = repeated.ok_or_else(|| {
             let message =
-                format!("queue {} has active workers: stop them before you restore it", self.id.name);
+                format!("queue {} has active workers: stop them before you restore the queue", self.id.name);
             ApiError::new(Reason::GroupInUse, message)
         })?;
         self.begin(false)?;

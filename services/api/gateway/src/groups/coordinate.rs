@@ -156,7 +156,7 @@ impl Gateway {
             Ask::CommitOfTransaction(commit) => {
                 asked.commit_of_transaction(&commit).await.map(Answer::Commit)
             }
-            Ask::Transaction(_) => Err(invalid("a transaction request must not name a group")),
+            Ask::Transaction(_) => Err(invalid("invalid request: a transaction request must not specify a group")),
             Ask::Create(create) => asked.create(&create).await.map(Answer::Group),
             Ask::Update(update) => Box::pin(asked.update(&update)).await.map(Answer::Updated),
             // Another region names no stream, and is not answered by asking others in turn.
@@ -205,7 +205,8 @@ impl Asked<'_> {
         let positions = gateway.rows_behind(self.id.positions_key(), found.shard).await?;
         let group = Group::of_rows(&found.stored, &positions, Instant::now());
         if group.is_none() && !found.stored.deleted {
-            let message = "this release cannot read the group's stored state: upgrade the node";
+            let message = "cannot load the group: this node's release does not support the format of the group's \
+             stored state; upgrade the node";
             return Err(ApiError::new(Reason::Internal, message));
         }
         let work = match &group {
@@ -303,7 +304,7 @@ impl Asked<'_> {
         if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
             let name = |is_global| if is_global { "global" } else { "region" };
             let remedy = match is_global {
-                true => "make it global with `meridian group update --scope global`",
+                true => "make the group global with `meridian group update --scope global`",
                 false => "omit the scope, or use another name",
             };
             let message = format!(
@@ -347,8 +348,8 @@ impl Asked<'_> {
         let (now, last) = (self.gateway.now(), |partition| self.last_stored(partition));
         let heard = group.hear(sign, self.partitions, Moment { now, last: &last }).map_err(|fenced| {
             let message = format!(
-                "this member was fenced by another process with the same instance id ({}); to run both, \
-                 give each a unique instance id",
+                "this member was fenced by another process with the same instance id ({}); to run both \
+                 processes, give each a unique instance id",
                 fenced.by
             );
             ApiError::new(Reason::GroupMemberFenced, message)
@@ -623,8 +624,8 @@ impl Asked<'_> {
         let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).take(5).collect();
         let at = if hosts.is_empty() { String::new() } else { format!(" (on {})", hosts.join(", ")) };
         let message = format!(
-            "group {} has active members, {} in total{at}: stop them before you {what} it. A member \
-             whose process was killed is removed after its session timeout",
+            "group {} has active members, {} in total{at}: stop them before you {what} the group. If a \
+             member has crashed, wait for its session timeout",
             self.id.name,
             group.members.len()
         );
@@ -639,7 +640,7 @@ impl Asked<'_> {
             let at = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
             format!(
                 "queue {1} has workers with leased events, {0} in total{at}: stop them before you {what} \
-                 it; unsettled events are released when their leases expire",
+                 the queue. If a worker has crashed, wait for its leases to expire",
                 workers.len(),
                 self.id.name
             )
@@ -713,7 +714,7 @@ impl Asked<'_> {
         while self.cell.waiting.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
             if Instant::now() >= until {
                 let message = format!(
-                    "workers are waiting for events from queue {}: stop them before you delete it",
+                    "workers are waiting for events from queue {}: stop them before you delete the queue",
                     self.id.name
                 );
                 return Err(ApiError::new(Reason::GroupInUse, message));

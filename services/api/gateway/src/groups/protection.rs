@@ -28,7 +28,8 @@ pub(super) fn how_to_unprotect(catalog: &Catalog, id: &GroupId, is_queue: bool, 
     let tenant = catalog.tenant(id.tenant).map(|row| row.name.to_string()).unwrap_or_default();
     let region = catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default();
     format!(
-        "{kind} {name} has deletion protection; turn it off first: `meridian {kind} update {stream} {name} --tenant {tenant} --region {region} --deletion-protection=false`"
+        "{kind} {name} has deletion protection; to turn the protection off, run `meridian {kind} update \
+         {stream} {name} --tenant {tenant} --region {region} --deletion-protection=false`"
     )
 }
 

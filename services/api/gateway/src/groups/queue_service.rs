@@ -113,8 +113,8 @@ impl Queues {
             _ => region.to_owned(),
         };
         let message = format!(
-            "queue {} belongs to region {home}, and its workers do not fail over; to enable failover, \
-             make it global with `meridian queue update --scope global`",
+            "queue {} belongs to region {home}, and its workers do not fail over. To enable failover, \
+             make the queue global with `meridian queue update --scope global`",
             id.name
         );
         Err(ApiError::new(Reason::NotLeader, message).with("region", home).retry_after(RETRY_AFTER))
@@ -130,8 +130,7 @@ impl Queues {
         let on = Resource::Stream(tenant.name.clone(), name);
         state.access().decide(principal, Permission::Publish, &on).map_err(|denied| {
             let message = format!(
-                "cannot use {stream} as the dead-letter stream; choose another stream, or get permission to \
-             publish to it: {denied}"
+                "cannot use {stream} as the dead-letter stream: {denied}. Alternatively, choose another stream"
             );
             ApiError::new(Reason::PermissionDenied, message)
                 .with("principal", principal)

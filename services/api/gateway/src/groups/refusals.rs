@@ -20,8 +20,8 @@ pub(crate) fn not_kept(why: NotKept) -> ApiError {
     match why {
         NotKept::Over => not_leader(),
         NotKept::Late => {
-            let message = "the region cannot store the group's state: a majority of its nodes must be running with \
-             free disk space; try again";
+            let message = "the region cannot store the group's state. Check that a majority of the region's nodes is \
+             running and has free disk space, then try again";
             ApiError::new(Reason::NotReady, message).retry_after(Duration::from_secs(1))
         }
     }
@@ -29,8 +29,8 @@ pub(crate) fn not_kept(why: NotKept) -> ApiError {
 
 pub(crate) fn not_found(id: &GroupId) -> ApiError {
     let message = format!(
-        "group {} does not exist on this stream in this region; `meridian group list` shows the groups \
-         and queues of all regions",
+        "group {} does not exist on the requested stream in this region. To list the groups and queues \
+         of all regions, run `meridian group list`",
         id.name
     );
     ApiError::new(Reason::GroupNotFound, message).with("group", &id.name)

@@ -124,7 +124,7 @@ impl LaneReader<'_> {
         let Some(region) = failed else { return Ok(ReadOutcome::Gap(next)) };
         // It had the events a moment ago. They count as a gap only once it no longer says so.
         let message = format!(
-            "cannot read offset {from} of lane {lane} from region {region}, which stores that offset; retry"
+            "failed to fetch offset {from} of lane {lane} from region {region}; try again"
         );
         Err(ApiError::new(Reason::ShardUnreachable, message))
     }

@@ -86,8 +86,8 @@ impl Guest {
 fn too_few_regions(row: &StreamRow, outcome: &str) -> ApiError {
     let (name, regions) = (&row.name, row.settings.min_regions);
     let message = format!(
-        "stream {name} requires {regions} regions, and too few confirmed the batch in time: {outcome}. \
-         Check `meridian lag`, or lower --min-regions"
+        "stream {name} requires {regions} regions, but too few regions confirmed the batch in time; \
+         {outcome}. Check `meridian lag`, or lower --min-regions"
     );
     ApiError::new(Reason::DurabilityUnavailable, message)
 }

@@ -157,9 +157,9 @@ impl Gateway {
             tracing::warn!(
                 address,
                 why,
-                "this node is unreachable at the address that it advertises to {whom}: correct the \
-                 address in node.toml, register it with `meridian node add --config FILE`, and restart \
-                 the node"
+                "this node is unreachable at the address that it advertises to {whom}. Correct the \
+                 address in node.toml, register the new address with `meridian node add --config FILE`, \
+                 and restart the node"
             );
         }
         for UnreachedAddress { address, .. } in &back {

@@ -161,8 +161,8 @@ async fn pass_on(
 ) -> Result<Response<Body>, ApiError> {
     let unreachable = |why: String| {
         let message = format!(
-            "node {} is unreachable from node {} at {} ({why}); check that it is running and that its \
-             advertised address is correct",
+            "node {} is unreachable from node {} at {} ({why}); check that the unreachable node is \
+             running and that its advertised address is correct",
             node.id,
             gateway.me().node,
             node.peer_address
@@ -198,7 +198,7 @@ async fn pass_on(
         let status = Status::from_header_map(answer.headers());
         let why = match status {
             Some(status) if status.code() == Code::Unimplemented => {
-                "its release does not accept forwarded requests".to_owned()
+                "that node's release does not accept forwarded requests".to_owned()
             }
             Some(status) => status.message().to_owned(),
             None => "a different service is listening at that address".to_owned(),

@@ -29,7 +29,7 @@ const ELECTION_LOOK: Duration = Duration::from_millis(20);
 
 /// The shard's queue was full for as long as the client waits.
 pub(crate) fn queue_full() -> ApiError {
-    let message = "the shard's queue stayed full until the deadline: nothing was stored; try again";
+    let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
     ApiError::new(Reason::DeadlineExceeded, message).retry_after(RETRY_SOON)
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn not_in_time() -> ApiError {
     ApiError::new(
         Reason::DeadlineExceeded,
         "the batch was not durable within the deadline, but may still be stored. To avoid duplicates, \
-         retry only with the same producer and sequence",
+         retry only with the same producer id and sequence number",
     )
 }
 

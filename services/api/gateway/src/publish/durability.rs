@@ -63,8 +63,8 @@ impl Gateway {
         let count = regions.len().max(1);
         if asked as usize > count {
             let message = format!(
-                "durability in {asked} regions was requested, but the cluster has nodes in only {count}; \
-                 request at most {count}"
+                "cannot store events in {asked} regions: the number of regions with nodes is only \
+                 {count}; request at most {count}"
             );
             return Err(refused(Reason::DurabilityUnavailable, message).with("limit", count));
         }

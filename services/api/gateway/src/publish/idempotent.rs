@@ -108,7 +108,7 @@ impl Gateway {
             }
         }
         let Candidate { partition, among } = candidates.now.ok_or_else(|| {
-            let message = "a publish request with a producer session must go to one partition: set `partition`, or \
+            let message = "a publish request with a producer session must go to one partition: specify `partition`, or \
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
@@ -153,8 +153,8 @@ fn just_grown(error: ApiError) -> ApiError {
     if error.reason != Reason::PartitionsChanged {
         return error;
     }
-    let message = "partitions were just added to the stream, and this node has not applied the change yet; nothing \
-         was stored, try again";
+    let message = "cannot publish the events: partitions were just added to the stream, and this node has not applied \
+     the change yet. Try again; nothing was stored";
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(100))
 }
 

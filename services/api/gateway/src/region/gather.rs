@@ -33,8 +33,8 @@ impl Gateway {
         } else {
             let nodes: Vec<String> = holders.members.iter().map(NodeId::to_string).collect();
             format!(
-                "shard {name} is stored on node {}, but this node cannot reach a replica that serves it; \
-                 try again, or use another node",
+                "cannot reach a replica that serves shard {name}, which is stored on node {}; try again, \
+                 or use another node",
                 nodes.join(", node ")
             )
         };

@@ -109,8 +109,8 @@ impl Gateway {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
-                "the origin is unreachable, so readers no longer wait for its late events; events may be \
-                 delivered out of order if adding partitions moved their key"
+                "readers have stopped waiting for late events from an unreachable origin. If a key moved \
+                 when partitions were added, that key's events may be delivered out of order"
             );
         }
         OriginEnds::unknown(stream, covers)

@@ -82,7 +82,7 @@ impl ReadServer {
         let gateway = self.gateway.get().cloned().ok_or_else(not_ready)?;
         let call =
             call.ok_or_else(|| refused("the request does not identify the sending and receiving nodes"))?;
-        let hello = call.from.as_ref().ok_or_else(|| refused("the request is missing Hello"))?;
+        let hello = call.from.as_ref().ok_or_else(|| refused("the request does not identify the sending node (no Hello message)"))?;
         let node = meet(gateway.region(), hello, extensions)?;
         if call.to_node != gateway.me().node.0 {
             return Err(refused(format!("this is node {}, not node {}", gateway.me().node, call.to_node)));

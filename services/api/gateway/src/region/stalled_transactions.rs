@@ -126,13 +126,14 @@ impl Gateway {
         let tenant = stream.as_ref().map_or("?", |named| named.tenant.as_str());
         let effect = match state {
             State::Stalled | State::Unspecified => format!(
-                "is open and region {origin} is unreachable. The partition's later events from {origin} \
-                 are blocked until the region is back, or until you run `meridian transaction skip \
-                 {name} --tenant {tenant} --region {home}`"
+                "is open and region {origin} is unreachable. Readers cannot receive the partition's \
+                 later events from {origin}. Wait until the region is back, or run `meridian transaction \
+                 skip {name} --tenant {tenant} --region {home}`"
             ),
             State::Skipped => "was skipped and its outcome is unknown: readers get a gap".to_owned(),
             State::Committed => {
-                "was committed after it was skipped: read again from that offset to get its events".to_owned()
+                "was committed after it was skipped; to get the transaction's events, consume again from \
+                 that offset".to_owned()
             }
         };
         let message = format!(
@@ -286,7 +287,8 @@ impl Gateway {
             let recorded = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);
             if word.as_ref().map_or(recorded, |word| word.max_feature_level) < SKIPS_LEVEL {
                 let message = format!(
-                    "cannot skip transactions: node {} runs a release that does not support skipping; upgrade it",
+                    "cannot skip transactions: node {} runs a release that does not support skipping; \
+                     upgrade the node",
                     node.id
                 );
                 return Err(ApiError::new(Reason::PlacementRefused, message));

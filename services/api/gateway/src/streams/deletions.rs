@@ -296,8 +296,8 @@ fn cursor_of(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {
 
 fn settled(stream: StreamId) -> ApiError {
     let message = format!(
-        "stream {stream} has no pending deletion: either the stream was not deleted, or every node has \
-         applied the deletion; see `meridian stream list --deleted`"
+        "stream {stream} has no pending deletion. Either the stream was not deleted, or every node has \
+         already applied the deletion. To list deletions, run `meridian stream list --deleted`"
     );
     ApiError::new(Reason::StreamNotFound, message)
 }

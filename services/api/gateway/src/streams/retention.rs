@@ -179,7 +179,7 @@ impl Gateway {
                 bounds = Bounds { trimmed: Some(cursor_of(&row, &bytes)?), ..Bounds::default() };
             }
             Some(WhatIf::ReceivedBeforeMs(time)) if time > now.0 => {
-                let message = format!("time {time} is in the future: this node's clock reads {}", now.0);
+                let message = format!("time {time} is in the future: the current time on this node is {}", now.0);
                 return Err(ApiError::new(Reason::InvalidArgument, message));
             }
             Some(WhatIf::ReceivedBeforeMs(time)) => {

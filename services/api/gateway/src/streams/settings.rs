@@ -25,7 +25,7 @@ fn checked(
     settings: Option<v1::StreamSettings>,
     regions: &[&RegionName],
 ) -> Result<StreamSettings, ApiError> {
-    let settings = settings.ok_or_else(|| refused("the request is missing the settings"))?;
+    let settings = settings.ok_or_else(|| refused("invalid request: the `settings` field is required"))?;
     if settings.partitions == 0 || settings.partitions > PARTITIONS {
         return Err(ApiError::new(
             Reason::BadPartitionCount,
@@ -44,8 +44,8 @@ fn checked(
         }
         if own.retention_ms.is_none() && own.retention_bytes.is_none() {
             let message = format!(
-                "region_retention sets no limit for {region}: set a limit, or omit the region to use the \
-                 stream's retention"
+                "region_retention has no limit for {region}: specify a limit, or omit the region to use \
+                 the stream's retention"
             );
             return Err(refused(message));
         }
@@ -53,8 +53,8 @@ fn checked(
     }
     if settings.min_regions as usize > regions.len() {
         let message = format!(
-            "min_regions {} exceeds the number of regions ({}), so every publish would fall short; lower \
-             min_regions",
+            "min_regions {} exceeds the number of regions ({}), so no publish could reach that many \
+             regions; lower min_regions",
             settings.min_regions,
             listed(regions)
         );

@@ -78,8 +78,8 @@ impl NewestByKey {
         };
         let is_whole = start.not_before_ms.is_none() && !start.deleted;
         let Some(begins_empty) = begins_empty.filter(|_| is_whole) else {
-            let message = "latest_by_key must read the whole stream. Read from the start or from a cursor, and do not \
-             specify a time. A deleted stream cannot be read with latest_by_key";
+            let message = "latest_by_key must read the whole stream: begin at the start or at a cursor, and do not \
+             specify a time. Deleted streams do not support latest_by_key";
             return Err(ApiError::new(Reason::InvalidArgument, message));
         };
         Ok(Some(Self::new(begins_empty, budget.clone())))
@@ -164,7 +164,7 @@ impl NewestByKey {
         let limit = self.budget.capacity();
         let message = format!(
             "not enough memory for latest_by_key: this reader tracks {keys} keys at {KEY_BYTES} bytes \
-             each, and all latest_by_key readers on this node share {limit} bytes; raise \
+             each, and the limit for all readers on this node is {limit} bytes. Raise \
              limits.latest_by_key_bytes, or read without latest_by_key"
         );
         // Not OVERLOADED: who tries again would have all events read again, and mostly in vain.

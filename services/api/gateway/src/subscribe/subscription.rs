@@ -392,7 +392,7 @@ impl Subscription {
     fn foreign_cursor(&self, row: &StreamRow, of: StreamId) -> ApiError {
         let state = self.gateway.catalog().state();
         let why = if state.deleted_namesakes(row).any(|before| before == of) {
-            ": the stream was deleted and created again; read it from the start"
+            ". The stream was deleted and created again; read the new stream from the start"
         } else {
             ""
         };

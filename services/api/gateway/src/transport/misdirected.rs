@@ -39,7 +39,7 @@ impl Misdirected {
                 None => "set listen.kafka, and configure the client to use that port".to_owned(),
             },
         );
-        Some(format!("a client at {from} is using the Kafka protocol on the gRPC port; {remedy}"))
+        Some(format!("a client at {from} sent a Kafka request to the gRPC port; {remedy}"))
     }
 }
 

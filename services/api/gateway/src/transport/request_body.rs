@@ -31,7 +31,7 @@ const NEWS: [u8; GRPC_PREFIX] = [0; GRPC_PREFIX];
 fn too_late() -> ApiError {
     ApiError::new(
         Reason::Overloaded,
-        "timed out receiving the message, so the node released the message's buffer for other requests; try again",
+        "timed out receiving the request message from the client; try again",
     )
     .retry_after(RETRY_AFTER)
 }

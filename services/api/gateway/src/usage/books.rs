@@ -44,8 +44,8 @@ impl Gateway {
                 Some(error) => format!("cannot read the usage stream to its end ({})", error.message),
                 None if pass.facts >= facts => return self.in_books(f).await,
                 None => format!(
-                    "region {} has written {} of the {facts} billing changes to its usage stream: a \
-                     majority of its nodes must be running with free disk space",
+                    "region {} has written only {} of the {facts} billing changes to its usage stream. \
+                     Check that a majority of the region's nodes is running and has free disk space",
                     self.me().region,
                     pass.facts
                 ),

@@ -119,8 +119,8 @@ impl Gateway {
 
     fn short_of_cut(&self, origin: Origin, held: Offset, wanted: Offset) -> ApiError {
         let message = format!(
-            "the invoice is computed from {wanted} usage frames of {}, but region {} has only {held} of \
-             them so far; try again, or send the request to the region that sealed the invoice",
+            "cannot compute the invoice yet: it needs {wanted} usage frames of {}, but region {} has \
+             only {held}. Try again, or send the request to the region that sealed the invoice",
             self.catalog().state().origin_name(origin),
             self.me().region
         );

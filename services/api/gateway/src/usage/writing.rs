@@ -159,9 +159,9 @@ impl Gateway {
                     return Ok(());
                 }
                 format!(
-                    "cannot seal the invoice: only {region} has all of its usage. Two regions must have \
-                     the usage, so that the invoice can be replayed if one region is lost. Run `meridian \
-                     lag` to see why the other regions are not mirroring"
+                    "cannot seal the invoice: only {region} has all of the invoice's usage, and a second \
+                     region must have it too. Run `meridian lag` to see why the other regions are not \
+                     mirroring"
                 )
             }
             None => format!("some nodes of region {region} do not have the latest usage yet; wait"),

@@ -38,7 +38,7 @@ struct Refused {
 
 impl From<ResponseError> for Refused {
     fn from(error: ResponseError) -> Self {
-        let others = "the group has members that use the classic protocol: stop them first";
+        let others = "the group has members that use the classic protocol: stop those members first";
         Self { error, message: (error == ResponseError::GroupIdNotFound).then(|| others.to_owned()) }
     }
 }

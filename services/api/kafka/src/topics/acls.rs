@@ -139,7 +139,7 @@ async fn create<C: Caller>(
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
     let topic = names::meant(&acl.resource_name, |stream| caller.known(stream));
     if let Some(topic) = topic.filter(|topic| acl.resource_type == TOPIC && !topic.is_own()) {
-        return Err(Refused::elsewhere(&topic, "the ACLs of the stream's main topic apply to this topic"));
+        return Err(Refused::elsewhere(&topic, "create the ACL on the stream's main topic, whose ACLs also apply to this topic"));
     }
     for grant in grants_for(acl, all, tenant)? {
         let request = v1::CreateGrantRequest { grant: Some(grant) };

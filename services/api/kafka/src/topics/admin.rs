@@ -230,7 +230,7 @@ async fn grow<C: Caller>(caller: &C, asked: &CreatePartitionsTopic, is_trial: bo
         let new = (after - before) as usize;
         if assignments.len() != new {
             let message =
-                format!("the assignment covers {} partitions, but the request adds {new}", assignments.len());
+                format!("the assignment lists {} partitions, but the request adds {new}", assignments.len());
             return Err(Refused::new(ResponseError::InvalidReplicaAssignment, message));
         }
         let world = caller.world();
@@ -275,7 +275,7 @@ async fn delete<C: Caller>(caller: &C, asked: &DeleteTopicState, timeout_ms: u64
     let topic = if asked.topic_id.is_nil() {
         find::by_name(caller, asked.name.as_ref().map_or("", |name| name.as_str())).await?
     } else {
-        let unknown = || Refused::new(ResponseError::UnknownTopicId, "no topic has this id");
+        let unknown = || Refused::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
         find::by_id(caller, asked.topic_id).ok_or_else(unknown)?
     };
     if !topic.is_own() {

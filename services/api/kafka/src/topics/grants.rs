@@ -199,8 +199,8 @@ pub(super) fn grants_for(
             return refused(
                 "an ACL for a specific group must be in the same request as the topic's ACL, but \
                  `kafka-acls` sends two requests. Use `meridian grant create PRINCIPAL consumer \
-                 TOPIC@GROUP`, or allow every group with `*`. READ on a topic alone covers all of its \
-                 groups",
+                 TOPIC@GROUP`, or allow every group with `*`. A READ ACL on only the topic also allows \
+                 every group",
             );
         }
         _ => {

@@ -112,9 +112,9 @@ impl Wanted {
             RESET => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
-                    "a new share group starts at the {EARLIEST} event; to start elsewhere, use {advice}. \
-                     `meridian queue create` ignores the group's existing settings, so pass --max-tries \
-                     for {TRIES} and --lease for {LOCK}"
+                    "a new share group starts at the {EARLIEST} event. To start elsewhere, use {advice}. \
+                     If you create the queue, also pass --max-tries for {TRIES} and --lease for {LOCK}, \
+                     because the command ignores the group's settings"
                 ));
             }
             ISOLATION if value.is_none_or(|value| value.eq_ignore_ascii_case(COMMITTED)) => {}

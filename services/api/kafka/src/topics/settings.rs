@@ -57,7 +57,7 @@ const fn always_met(name: &'static str) -> Known {
         name,
         Kind::Long,
         None,
-        "Always satisfied: every event is synced before it is acknowledged, and compaction never removes events.",
+        "Has no effect: Meridian syncs every event before acknowledging it, and compaction never removes events.",
     )
 }
 
@@ -84,8 +84,7 @@ const KNOWN: &[Known] = &[
         POLICY,
         Kind::List,
         Some("delete"),
-        "If the policy is only compact, all events are retained, and readers can request the latest \
-         event of each key.",
+        "With compact alone, Meridian retains all events, and readers can request the latest event of each key.",
     ),
     noted("compression.gzip.level", Kind::Int),
     noted("compression.lz4.level", Kind::Int),
@@ -93,8 +92,8 @@ const KNOWN: &[Known] = &[
         CODEC,
         Kind::Text,
         Some("producer"),
-        "Compression codec for storing batches from Kafka producers. The value producer keeps the \
-         producer's codec.",
+        "Compression codec for storing batches from Kafka producers. To keep the codec that the producer \
+         chose, specify `producer`.",
     ),
     noted("compression.zstd.level", Kind::Int),
     always_met("delete.retention.ms"),
@@ -111,8 +110,8 @@ const KNOWN: &[Known] = &[
         LARGEST,
         Kind::Int,
         Some(DEFAULT_LARGEST),
-        "Maximum batch size in bytes, capped at 8 MiB. If this is unset, a batch may exceed the default \
-         as long as none of its events exceeds 1 MiB.",
+        "Maximum batch size in bytes, capped at 8 MiB. If this is unset, a batch larger than the default \
+         is accepted as long as none of its events exceeds 1 MiB.",
     ),
     noted("message.downconversion.enable", Kind::Flag),
     noted("message.format.version", Kind::Text),
@@ -400,7 +399,7 @@ pub(super) fn of_nodes(copies: usize, world: &World) -> Vec<Told> {
             text("producer"),
             "Events are stored with the compression that the producer used.",
         ),
-        ("default.replication.factor", Kind::Int, copies.to_string(), "Set per region, not per topic."),
+        ("default.replication.factor", Kind::Int, copies.to_string(), "Configured per region, not per topic."),
         (
             "delete.topic.enable",
             Kind::Flag,
@@ -427,7 +426,7 @@ pub(super) fn of_nodes(copies: usize, world: &World) -> Vec<Told> {
             "num.partitions",
             Kind::Int,
             PARTITIONS.to_string(),
-            "Partition count of topics that are created without one.",
+            "Default partition count of new topics.",
         ),
         (
             "transaction.max.timeout.ms",

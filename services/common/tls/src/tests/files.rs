@@ -226,7 +226,7 @@ async fn a_node_reports_that_a_peer_refuses_its_certificate() {
         TlsFiles { crl: Some(pki.path("revoked.crl")), ..pki.issue("strict", &Subject::Node(node(2))) };
     let strict = ServerTls::read(Audience::Nodes(node(2)), files, false).unwrap();
     assert!(meet(&strict, &me.dialer(), &Whom::Node(node(2))).await.1.is_err());
-    assert_says(&me.refusal().unwrap(), &["node 2 refused it", "revoked"]);
+    assert_says(&me.refusal().unwrap(), &["node 2 refused the certificate", "revoked"]);
     assert!(meet(&lenient, &me.dialer(), &Whom::Node(node(2))).await.1.is_ok());
     assert_eq!(me.refusal(), None);
 }

@@ -513,8 +513,8 @@ impl Consumer {
                 let (events, stored) = (records.info().events, records.clone().next().map(|r| r.offset));
                 if events != batch.events || stored != Some(base) {
                     return Err(ConsumeError::Protocol(format!(
-                        "a batch announced as {} events from offset {base} in lane {lane} contains \
-                         {events} events from offset {}",
+                        "the batch does not match its description: expected {} events from offset {base} \
+                         in lane {lane}, but received {events} events from offset {}",
                         batch.events,
                         stored.unwrap_or_default(),
                     )));

@@ -20,7 +20,7 @@ pub enum GroupError {
     /// Another process joined with the same instance id and replaced this member. The error is permanent: close this
     /// consumer.
     #[error(
-        "another process joined with the same instance id and took over this member's partitions; stop \
+        "another process joined with the same instance id and took over this member's partitions. Stop \
          one process, or give each a unique instance id ({0})"
     )]
     Fenced(ApiError),
@@ -39,8 +39,8 @@ pub enum GroupError {
     /// The commit failed for some partitions because they were reassigned. Their new owners receive the uncommitted
     /// events. All other partitions were committed.
     #[error(
-        "cannot commit partitions {}: they were reassigned, and their new owners receive the uncommitted \
-         events; continue with the next event",
+        "cannot commit partitions {}: they were reassigned to other members, which will receive the \
+         uncommitted events. Continue with the next event",
         numbers(partitions)
     )]
     Lost {

@@ -112,8 +112,8 @@ fn address(endpoint: &str) -> &str {
 
 fn belongs_to(group: &str, region: &str) -> Status {
     let message = format!(
-        "group {group} belongs to region {region}, and its members do not fail over; to enable failover, \
-         make it global with `meridian group update --scope global`"
+        "group {group} belongs to region {region}, and its members do not fail over. To enable failover, \
+         make the group global with `meridian group update --scope global`"
     );
     Status::from(ApiError::new(Reason::NotLeader, message))
 }

@@ -363,7 +363,7 @@ impl Shared {
         let (now, client) = (shell::now(), regions.client());
         tracing::warn!(
             endpoints = client.endpoints(),
-            "the previous region is unavailable; failing over to this region"
+            "the previous region is unavailable; failing over to the region at these endpoints"
         );
         let never_came_up = self.wake.end_all();
         {

@@ -332,7 +332,7 @@ fn reading(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> Reading
             None if digest.events < end.0 - start.0 => Reading::Damaged {
                 at: None,
                 damage: format!(
-                    "read {} events from offsets {start} to {end}, expected {}",
+                    "received {} events for offsets {start} to {end}, but expected {}",
                     digest.events,
                     end.0 - start.0
                 ),

@@ -33,8 +33,8 @@ impl Asked<'_> {
         };
         if is_global && scope == v1::GroupScope::Region {
             return Err(invalid(format!(
-                "group {} is global and cannot become regional: note the group's cursor, delete the \
-                 group, then create a group from that cursor in each region",
+                "group {} is global and cannot become regional. Instead, save the group's cursor, delete \
+                 the group, and create a group from that cursor in each region",
                 self.id.name
             )));
         }

@@ -63,7 +63,7 @@ impl Asked<'_> {
                     // One that is made here is to be newer.
                     state.term = state.term.max(found.term());
                 } else if found.term() >= state.term {
-                    tracing::info!(group = %self.id.name, %region, "another region has taken over the group");
+                    tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
                     (state.group, state.term, state.standing) =
                         (None, found.term(), Standing::There(region, Instant::now()));
                     state.work = None;
@@ -101,7 +101,8 @@ impl Asked<'_> {
                 let mut state = self.state()?;
                 // It may have been heard meanwhile.
                 if may_take_over(&state) {
-                    tracing::warn!(group = %self.id.name, from = %region, "the group has no active members in the other region; this region is taking over");
+                    tracing::warn!(group = %self.id.name, from = %region, "this region is taking over a global group, because the group has no active members \
+                     in its previous region");
                     (state.group, state.standing, state.asked) =
                         (Some(group), Standing::Here, Instant::now());
                     state.work = work;
@@ -198,7 +199,8 @@ impl Asked<'_> {
 /// Refuses a global group where another region has its own group of that name: both would handle all events.
 pub(super) fn regional_elsewhere(region: &str, name: &str) -> ApiError {
     let message = format!(
-        "region {region} has its own group or queue {name}: delete that group or queue first, or use another name"
+        "region {region} has its own group or queue named {name}; delete that group or queue first, or \
+         use another name"
     );
     ApiError::new(Reason::GroupExists, message).with("region", region)
 }

@@ -90,7 +90,7 @@ impl Desk {
         if letters.is_empty() || before.is_some() && !late.is_empty() {
             return Err(ApiError::new(
                 Reason::NotReady,
-                "the original events of the dead letters are temporarily unreadable",
+                "cannot read the original events of the dead letters at the moment",
             ));
         }
         let (producer, sequence) = match (&before, last.filter(|last| last.stream == row.id)) {

@@ -110,7 +110,7 @@ impl Desk {
             // It was never tried: the queue need not know it.
             State::Waiting if shown.tries == 0 && !is_redriven => {
                 let Some((_, hlc)) = self.gateway.find_frame(place.lane, place.offset).await? else {
-                    let message = format!("this region has no event at offset {} of this lane", place.offset);
+                    let message = format!("offset {} of the requested lane has no event in this region", place.offset);
                     return Err(invalid(message));
                 };
                 let (until, _) = self.change(|work, now| work.queue.delayed_until(place, hlc, now))?;
@@ -142,8 +142,8 @@ impl Desk {
 }
 
 pub(crate) fn lease_lost() -> ApiError {
-    let message = "the lease expired, and the event was leased to another worker or already settled; request a longer \
-     lease, or extend the lease before it expires";
+    let message = "the lease expired, and the event was leased to another worker or already settled. Next time, \
+     request a longer lease, or extend the lease before it expires";
     ApiError::new(Reason::LeaseLost, message)
 }
 
@@ -183,13 +183,13 @@ fn read_settlement(
     let stream = place.lane.stream;
     if name != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
         return Err(invalid(
-            "`lease` belongs to another queue or stream: settle the lease on the queue that returned it",
+            "`lease` belongs to another queue or stream: settle the lease on the queue that issued the lease",
         ));
     }
     let outcome = match said.outcome.as_ref() {
         Some(Said::Done(true)) => Outcome::Done,
         None | Some(Said::Done(false)) => {
-            return Err(invalid("a settlement has no outcome: set done, extend_ms, give_back or reject"));
+            return Err(invalid("a settlement has no outcome: specify done, extend_ms, give_back or reject"));
         }
         Some(Said::ExtendMs(time)) => {
             check_lease(*time, "extend_ms").map_err(invalid)?;

@@ -148,7 +148,8 @@ impl Gateway {
                 }
             }
             if !found.contains_key(&offset) && self.is_any_region_silent() {
-                let message = "the event is not in this region, and another region that may have the event is unreachable";
+                let message = "cannot fetch the event: it is not in this region, and another region that may have it \
+                 is unreachable";
                 return Err(ApiError::new(Reason::NotReady, message));
             }
         }

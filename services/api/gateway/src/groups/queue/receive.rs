@@ -188,7 +188,7 @@ impl Desk {
             self.give_back(delayed, AGAIN)?;
         }
         if !gone.is_empty() {
-            tracing::warn!(queue = %self.id.name, events = gone.len(), "queued events were lost: they were deleted from the stream before they were processed");
+            tracing::warn!(queue = %self.id.name, events = gone.len(), "a queue lost events: the events were deleted from the stream before a worker processed them");
             self.change(|work, _| {
                 gone.into_iter().for_each(|(place, number)| work.queue.give_up(place, number));
             })?;

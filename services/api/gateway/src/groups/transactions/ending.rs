@@ -146,7 +146,7 @@ async fn until_done<F: Future<Output = Result<(), ApiError>>>(
         }
         let Err(error) = tell().await else { return Ok(()) };
         if tries == TOLD_AFTER {
-            tracing::warn!(transactional_id = id, %error, "failed to end a transaction, which blocks readers; will retry");
+            tracing::warn!(transactional_id = id, %error, "failed to end a transaction; readers are blocked until a retry succeeds");
         }
         sleep(AGAIN_AFTER).await;
     }

@@ -40,7 +40,7 @@ impl WorldService for WorldServer {
         let hello = request
             .from
             .as_ref()
-            .ok_or_else(|| ApiError::new(Reason::PeerRefused, "the request is missing Hello"))?;
+            .ok_or_else(|| ApiError::new(Reason::PeerRefused, "the request does not identify the sending node (no Hello message)"))?;
         let peer = PeerHello::received(hello, &extensions)?;
         peer.check(gateway.me())?;
         (self.vetting)(&peer)?;

@@ -152,9 +152,9 @@ impl Learner {
             let Some((lane, next)) = lacking else { return Ok(extents) };
             if since.elapsed() >= LACKS_AT_MOST {
                 let message = format!(
-                    "cannot determine the latest event of each key: you have already read lane {lane} up \
-                     to offset {next}, but this region is missing some of those events. Resume in the \
-                     region where you read them, or read from the start"
+                    "cannot determine the latest event of each key: your cursor is at offset {next} of \
+                     lane {lane}, but this region is missing some earlier events. Resume in the region \
+                     where you got the cursor, or read from the start"
                 );
                 return Err(ApiError::new(Reason::BadCursor, message));
             }

@@ -57,7 +57,7 @@ impl ClusterFile {
     fn parse(text: &str) -> Result<Self, String> {
         let file: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if file.regions.is_empty() {
-            return Err("it lists no regions".to_owned());
+            return Err("the file lists no regions".to_owned());
         }
         if let Some(region) = file.regions.iter().find(|region| region.nodes.is_empty()) {
             return Err(format!("region {} has no nodes", region.name));

@@ -212,11 +212,11 @@ fn foreign(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
     let what_to_do = match own {
         Some(own) => format!("belongs to stream {own} and is valid only for that stream"),
         None => format!(
-            "belongs to a stream that no longer exists (id {}); {name} may have been recreated since, with id {}",
+            "belongs to a deleted stream (id {}). Stream {name} has id {} and may have been recreated",
             cursor.stream, named.id
         ),
     };
-    Some(format!("this cursor {what_to_do}. To read {name}, set --from to start, end or a time"))
+    Some(format!("this cursor {what_to_do}. To read stream {name}, pass --from with start, end or a time"))
 }
 
 async fn read(
@@ -412,7 +412,7 @@ mod tests {
         assert!(of(9).unwrap().contains("belongs to stream flights and is valid only for that stream"));
         let gone = of(4).unwrap();
         assert!(
-            gone.contains("(id 4)") && gone.contains("with id 7") && gone.contains("set --from to start"),
+            gone.contains("(id 4)") && gone.contains("has id 7") && gone.contains("pass --from with start"),
             "{gone}"
         );
         assert_eq!(foreign(&Cursor::start(StreamId(9)), "order", &streams), None, "there is no such stream");

@@ -113,7 +113,7 @@ pub fn run(command: Command) -> Outcome {
 fn say_in_use(name: &ContextName) {
     eprintln!("current context is {name}");
     if let [first, ..] = variables_before_context()[..] {
-        eprintln!("note: {first} is set and overrides the current context");
+        eprintln!("note: the environment variable {first} overrides the current context");
     }
 }
 
@@ -220,7 +220,7 @@ fn is(in_use: &InUse, name: &ContextName) -> bool {
 fn note(in_use: &InUse, set: Option<&&str>) -> Option<String> {
     match (in_use, set) {
         (Err(failure), _) => Some(format!("no current context: {}", failure.message)),
-        (Ok(None), Some(set)) => Some(format!("no current context: {set} is set and overrides contexts")),
+        (Ok(None), Some(set)) => Some(format!("no current context: the environment variable {set} overrides all contexts")),
         (Ok(None), None) => Some(
             "no current context; create one with `meridian context add`, or select one with `meridian \
              context use`"
@@ -314,7 +314,7 @@ mod tests {
             "current context is prod, selected by MERIDIAN_CONTEXT"
         );
         assert!(said(Ok(None), None).contains("`meridian context use`"));
-        assert!(said(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT is set"));
+        assert!(said(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides"));
         assert_eq!(said(Err(Failure::input("no such context")), None), "no current context: no such context");
     }
 

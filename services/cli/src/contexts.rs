@@ -96,8 +96,7 @@ impl Contexts {
         let Some(name) = &self.current else { return Ok(None) };
         self.get(name).map_err(|Failure { exit, message }| {
             let message = format!(
-                "{message}. The missing context is set as the current context; select another with \
-                 `meridian context use`"
+                "{message}. Select another current context with `meridian context use`"
             );
             Failure { exit, message }
         })?;

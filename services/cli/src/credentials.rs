@@ -85,7 +85,7 @@ impl Credentials {
         };
         if files.tls_cert.is_none() && files.tls_key.is_some() {
             return Err(Failure::input(format!(
-                "{TLS_KEY} is set and {TLS_CERT} is not: set both, or neither"
+                "{TLS_KEY} requires {TLS_CERT}: set both environment variables, or neither"
             )));
         }
         Ok(Self { files, key_is_in_environment: variable(API_KEY).is_some() })

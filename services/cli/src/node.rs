@@ -260,7 +260,8 @@ async fn add(args: Add) -> Outcome {
         );
     } else {
         eprintln!(
-            "node {node} is already a member of region {region}; its addresses are set to the given values"
+            "node {node} is already a member of region {region}; the cluster now has the addresses that \
+             you specified for the node"
         );
     }
     Ok(Exit::Ok)

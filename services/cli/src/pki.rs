@@ -188,8 +188,8 @@ impl Where {
                 false => format!(" --dir {}", self.dir.display()),
             };
             eprintln!(
-                "replaced certificates remain valid until they expire; once the new ones are in use, \
-                 revoke the old ones with: meridian pki revoke {}{dir}",
+                "the old certificates remain valid until they expire. When the new certificates are in \
+                 use, revoke the old ones: meridian pki revoke {}{dir}",
                 replaced.join(" ")
             );
         }

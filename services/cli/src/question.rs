@@ -26,7 +26,7 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
     let read = stdin().read_line(&mut answer);
     match read {
         Ok(_) if is_yes(&answer) => Ok(()),
-        _ => Err(Failure::input("nothing was changed")),
+        _ => Err(Failure::input("cancelled because you did not answer \"yes\"; nothing was changed")),
     }
 }
 
@@ -34,7 +34,8 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
 pub fn heed_no() -> Result<(), Failure> {
     match peek() {
         Ok(answer) if is_no(&answer) => Err(Failure::input(
-            "nothing was changed: read \"no\" from standard input (use --yes to ignore standard input)",
+            "cancelled because standard input contains the answer \"no\"; nothing was changed. Use --yes \
+             to ignore standard input",
         )),
         _ => Ok(()),
     }

@@ -292,8 +292,8 @@ pub async fn trim(args: Trim) -> Outcome {
     match (&args.before, &asked.silent[..]) {
         (Before::Time(_), [region, ..]) if !args.dry_run => {
             let message = format!(
-                "nothing was trimmed: region {region} is unreachable, so the time cannot be converted to \
-                 that region's offsets. Retry when the region is reachable, or use a cursor"
+                "cannot trim by time: region {region} is unreachable. Retry when the region is \
+                 reachable, or trim by cursor; nothing was deleted"
             );
             return Err(Failure { exit: Exit::Unreachable, message });
         }
@@ -306,7 +306,7 @@ pub async fn trim(args: Trim) -> Outcome {
         Before::Cursor(_) => "before that cursor".to_owned(),
     };
     let Some(losses) = losses(&asked) else {
-        eprintln!("nothing to trim: stream {} has no complete batch {before}", args.stream);
+        eprintln!("stream {} has no complete batch {before}, so there is nothing to trim", args.stream);
         return Ok(Exit::Ok);
     };
     if args.dry_run {
@@ -333,8 +333,8 @@ fn check_held(cursor: &Cursor, answers: &[GetRetentionResponse]) -> Result<(), F
     }
     match cursor.lanes().find(|(lane, next)| *next > ends.next(lane.origin, lane.partition)) {
         Some((lane, next)) => Err(Failure::input(format!(
-            "the cursor is beyond the end of the stream: no region has reached offset {next} of lane \
-             {lane}; only existing events can be trimmed"
+            "cannot trim beyond the end of the stream: the cursor is at offset {next} of lane {lane}, \
+             which no region has reached"
         ))),
         None => Ok(()),
     }

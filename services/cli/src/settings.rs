@@ -173,7 +173,8 @@ fn set_variable(
         [] => Ok(None),
         [one] => Ok(Some(one.clone())),
         [(one, _), (other, _), ..] => Err(Failure::input(format!(
-            "{one} and {other} are both set: unset one of them, or add --cluster, --endpoint or --context"
+            "the environment variables {one} and {other} are both set: unset one of them, \
+                 or add --cluster, --endpoint or --context"
         ))),
     }
 }

@@ -206,7 +206,7 @@ fn find(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<Sha
     };
     if u32::from(number) >= row.shards {
         return Err(Failure::input(format!(
-            "region {origin} has shards {origin}/0 to {origin}/{}, not {origin}/{number}",
+            "shard {origin}/{number} does not exist: region {origin} has shards {origin}/0 to {origin}/{}",
             row.shards.saturating_sub(1)
         )));
     }

@@ -236,7 +236,7 @@ async fn delete(args: Delete) -> Outcome {
         deleted => near::stream(&admin, &args.stream, deleted).await?,
     };
     eprintln!("deleted stream {}", args.stream);
-    let meanwhile = "until the deletion is applied there, new events are still accepted and are retained separately (see \
+    let meanwhile = "until then, each listed node still accepts events for the stream and retains them separately (see \
      `meridian stream list --deleted`)";
     warn_of(&deleted.unheard, meanwhile, &args.target, &admin).await;
     Ok(Exit::Ok)
@@ -280,7 +280,7 @@ async fn create(args: Create) -> Outcome {
     let answer = admin.create(&args.stream, settings).await?;
     warn_of(
         &answer.unheard,
-        "each listed node accepts events for the stream after applying the change",
+        "until then, each listed node may reject events for the stream",
         &args.target,
         &admin,
     )
@@ -305,10 +305,9 @@ async fn create(args: Create) -> Outcome {
 fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
     let stream = name.strip_prefix(region)?.strip_prefix('.').filter(|stream| !stream.is_empty())?;
     Some(format!(
-        "{name} is also the Kafka topic name for the events that region {region} publishes to a stream \
-         named {stream}. Stream {name} hides that topic, so Kafka consumers in other regions will miss \
-         those events. To avoid this, delete stream {name} and choose a name that does not start with \
-         \"{region}.\""
+        "stream {name} hides the Kafka topic of the same name, which carries the events that region \
+         {region} publishes to a stream named {stream}. Kafka consumers in other regions will miss those \
+         events. Delete stream {name} and choose a name that does not start with \"{region}.\""
     ))
 }
 
@@ -323,7 +322,7 @@ async fn warn_of(unheard: &[UnheardNode], meanwhile: &str, target: &Target, admi
     };
     let nodes: Vec<String> =
         unheard.iter().map(|node| format!("{} in {}", names.both(node.id), node.region)).collect();
-    eprintln!("meridian: the change is not yet confirmed by node {}: {meanwhile}", nodes.join(", node "));
+    eprintln!("meridian: the change is not yet confirmed by node {}; {meanwhile}", nodes.join(", node "));
 }
 
 async fn list(args: List) -> Outcome {
@@ -504,7 +503,7 @@ mod tests {
     #[test]
     fn a_name_that_hides_a_regional_topic_causes_a_warning() {
         let warning = hidden_topic_warning("eu.orders", "eu").unwrap();
-        assert!(warning.contains("Stream eu.orders hides that topic"), "{warning}");
+        assert!(warning.contains("stream eu.orders hides the Kafka topic"), "{warning}");
         for name in ["orders", "eu", "eu.", "europe.orders", "us.orders"] {
             assert_eq!(hidden_topic_warning(name, "eu"), None, "{name}");
         }

@@ -350,8 +350,8 @@ fn client(settings: &Settings, endpoints: Vec<String>, retry_for: Duration) -> R
 fn connect(settings: &Settings, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
         advise_strangers(format!(
-            "the credentials and CA of context {name} were not used, because the cluster was specified \
-             separately; if the context is for the same cluster, add --context {name}"
+            "context {name} was ignored, including its credentials and CA, because you specified the \
+             cluster directly. If the context is for the same cluster, add --context {name}"
         ));
     }
     let retry_for = human::time(options.retry_for);

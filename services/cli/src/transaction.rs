@@ -152,7 +152,7 @@ async fn list(args: List) -> Outcome {
         world.regions.iter().filter(|region| named.is_none_or(|name| region.name == name)).collect();
     for region in &regions {
         if !region.unreachable.is_empty() {
-            eprintln!("meridian: region {} is not listed: {}", region.name, region.unreachable);
+            eprintln!("meridian: cannot list the transactions of region {}: {}", region.name, region.unreachable);
             continue;
         }
         let inbound =
@@ -183,7 +183,7 @@ async fn skip(args: Skip) -> Outcome {
             answer.transactions.iter().map(|transaction| TransactionRow::new(&answer.region, transaction));
         Ok::<Vec<_>, Failure>(rows.collect())
     };
-    let none = format!("no matching transaction of stream {} is stalled in this region", args.stream);
+    let none = format!("stream {} has no matching stalled transaction in this region", args.stream);
     if args.dry_run {
         return print(&ask(true).await?, args.json, &none);
     }

@@ -182,7 +182,7 @@ fn verdict(report: &Report) -> String {
         return match report.events {
             _ if report.lanes.is_empty() => format!("no events yet in {regions}"),
             _ if dropped.is_empty() => format!("{events} in {lanes}, byte-identical in {regions}"),
-            0 => format!("nothing to compare{dropped}"),
+            0 => format!("0 events compared{dropped}"),
             _ => format!("{events} in {lanes}, byte-identical in the regions that retain them{dropped}"),
         };
     }
@@ -198,7 +198,7 @@ fn verdict(report: &Report) -> String {
         (true, false) => "some mirrors are behind (use `--wait 30s` to wait for them)",
         _ => "some regions are unavailable",
     };
-    format!("not verified: {why}; all compared data is identical")
+    format!("cannot complete the verification: {why}; the data compared so far is identical")
 }
 
 /// Clauses about the events that only some regions still keep; empty if all keep the same.
@@ -212,7 +212,7 @@ fn dropped(report: &Report) -> String {
         }
     }
     let clause = |(region, events): (&str, u64)| {
-        format!("; retention in {region} has deleted {}", human::events(events))
+        format!("; region {region} no longer stores {} (deleted by retention)", human::events(events))
     };
     let mut clauses: Vec<String> = by_region.into_iter().map(clause).collect();
     if kept > report.events && !clauses.is_empty() {
@@ -316,11 +316,11 @@ mod tests {
         };
         assert_eq!(
             verdict(&["us", "eu", "ap"], 50),
-            "50 events in 1 lane, byte-identical in the regions that retain them; retention in eu has deleted 50 events"
+            "50 events in 1 lane, byte-identical in the regions that retain them; region eu no longer stores 50 events (deleted by retention)"
         );
         assert_eq!(
             verdict(&["us", "eu"], 0),
-            "nothing to compare; retention in eu has deleted 50 events; only one region retains 50 events"
+            "0 events compared; region eu no longer stores 50 events (deleted by retention); only one region retains 50 events"
         );
     }
 

@@ -79,7 +79,8 @@ async fn create(args: Create) -> Outcome {
     let admin = args.asked.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
         return Err(Failure::input(format!(
-            "{} already exists and may contain a key that is in use; choose another file",
+            "cannot write the API key: {} already exists and may contain a key that is in use; choose \
+             another file",
             path.display()
         )));
     }

@@ -139,7 +139,7 @@ fn new_owner(args: &NewOwner) -> Outcome {
     folder::identity(&config).map_err(|error| Failure::input(error.to_string()))?;
     if !config.is_founder() {
         return Err(Failure::input(format!(
-            "node {} is not a founder; run this command on one of the nodes that bootstrapped the cluster",
+            "node {} is not a founder; run this command on a node that is listed in cluster.founders",
             config.node.id
         )));
     }
@@ -153,9 +153,8 @@ fn new_owner(args: &NewOwner) -> Outcome {
     owner_key::make(&config)
         .map_err(|error| Failure::input(format!("cannot create {}: {error}", path.display())))?;
     output::line(format_args!(
-        "wrote a new API key with the owner role to {} (only you can read the file). If the node is \
-         running, the key works within seconds. Otherwise, start the node. The key then appears in \
-         `meridian api-key list`",
+        "wrote an API key with the owner role to {} (only you can read the file). A running node accepts \
+         the key within seconds. If the node is stopped, start it",
         path.display()
     ))?;
     Ok(Exit::Ok)

@@ -50,8 +50,8 @@ pub async fn run(command: Command) -> Outcome {
             let deleted = admin.delete_tenant(&name).await?;
             if let Some(its) = its.filter(|_| deleted) {
                 eprintln!(
-                    "organisation {} is still billed for this tenant's past usage; a new tenant with the \
-                     same name will not belong to any organisation",
+                    "organisation {} is still billed for this tenant's past usage. If you recreate the \
+                     tenant, it will not belong to any organisation",
                     its.name
                 );
             }

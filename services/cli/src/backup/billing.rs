@@ -59,7 +59,7 @@ async fn books(from: &Backups, number: Option<u64>) -> Result<(Books, Month), Fa
     folded.map_err(|OutOfOrder { origin, later }| {
         BackupError::Damaged(format!(
             "the backup's usage frames are out of order ({origin} follows {later}); run `meridian backup \
-             verify`, or read another backup with --backup"
+             verify`, or select another backup with --backup"
         ))
     })?;
     Ok((books, Month::of(made_at)))

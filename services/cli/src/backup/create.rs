@@ -51,15 +51,15 @@ pub async fn run(args: Args) -> Outcome {
     }
     if unseen > 0 {
         eprintln!(
-            "meridian: {} could not be backed up because these credentials lack access; use credentials \
-             that can read all streams for the next backup",
+            "meridian: cannot back up {}: permission denied. For the next backup, use credentials that \
+             can read all streams",
             human::counted(unseen as u64, "stream")
         );
     }
     if made.incomplete > 0 {
         let streams = human::counted(made.incomplete as u64, "stream");
         eprintln!(
-            "meridian: backup {number} is stored but incomplete: the backup may be missing events of {streams}"
+            "meridian: backup {number} was created but is incomplete: events may be missing from {streams}"
         );
     }
     Ok(if unseen > 0 || made.incomplete > 0 { Exit::NotSo } else { Exit::Ok })
@@ -83,22 +83,22 @@ fn say(
     if !deleted.is_empty() {
         let last = number - 1;
         eprintln!(
-            "meridian: these streams were deleted from the cluster and are not in this backup: {}. \
-             Backup {last} contains them",
+            "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {last} \
+             still contains those streams",
             list(deleted)
         );
     }
     for (region, more) in kept_elsewhere {
         eprintln!(
-            "meridian: region {region} retains events that this backup is missing: {}. To include them, \
+            "meridian: some events in region {region} are not in this backup: {}. To include them, \
              create a backup with `--full --region {region}`",
             list(more)
         );
     }
     for region in silent {
         eprintln!(
-            "meridian: cannot check whether region {region} retains events that this backup is missing: the \
-         region did not respond"
+            "meridian: cannot check region {region} for events that are not in this backup: the region \
+             did not respond"
         );
     }
 }

@@ -49,7 +49,7 @@ pub async fn run(args: Args) -> Outcome {
         eprint!("{}", page(&pruning).text());
     }
     if asks {
-        question::confirm("Remove them permanently?")?;
+        question::confirm("Permanently delete the data listed above?")?;
     } else if removes && !args.yes {
         question::heed_no()?;
     }
@@ -69,7 +69,7 @@ pub async fn run(args: Args) -> Outcome {
             "backups": backups, "bytes": pruning.bytes, "lost": rows(&pruning.lost), "removed": removes,
         }))?;
     } else if removes {
-        output::line("removed")?;
+        output::line("pruning is complete")?;
     }
     Ok(Exit::Ok)
 }
@@ -93,16 +93,16 @@ fn page(pruning: &Pruning) -> Page {
     let going = pruning.backups.iter().filter(|backup| !backup.is_kept).count() as u64;
     let bytes = human::bytes(pruning.bytes);
     page.line(match going {
-        0 if pruning.is_empty() => "nothing to remove".to_owned(),
-        0 => format!("to remove: {bytes} of unreferenced data"),
+        0 if pruning.is_empty() => "there are no backups or unreferenced data to remove".to_owned(),
+        0 => format!("pruning removes {bytes} of data that no backup needs"),
         _ => format!(
-            "to remove: {} of {}, and {bytes} of data that the remaining backups do not need",
+            "pruning removes {} of {} and frees {bytes}",
             human::count(going),
             human::counted(pruning.backups.len() as u64, "backup")
         ),
     });
     if !pruning.lost.is_empty() {
-        page.line("these events are not in any remaining backup:");
+        page.line("after pruning, you can no longer restore these events from this location:");
     }
     for of in &pruning.lost {
         page.line(format_args!("  {:<40} {:>14}", of.stream, human::events(of.events)));

@@ -136,9 +136,9 @@ pub async fn run(args: Args) -> Outcome {
             eprintln!("{invoiced}; its commitments and credits continue from there");
         } else {
             eprintln!(
-                "warning: {invoiced}, but its balance was not carried over. Either the organisation does \
-                 not exist in this cluster, or this cluster has already invoiced it. To avoid billing \
-                 twice, compare the draft invoices with `meridian backup invoices` before sealing"
+                "warning: {invoiced}, but its balance was not restored. Either the organisation does not \
+                 exist in this cluster, or this cluster has already invoiced it. To avoid billing twice, \
+                 compare the draft invoices with `meridian backup invoices` before sealing"
             );
         }
     }
@@ -172,8 +172,8 @@ fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restore
     for (group, events) in &groups.repeated {
         let events = human::events(*events);
         eprintln!(
-            "{group} resumes at its earliest unprocessed event, so it will receive {events} again that it \
-             had already processed"
+            "{group} resumes at its earliest unprocessed event, so it will receive {events} that it has \
+             already processed"
         );
     }
     for (queue, letters) in &groups.not_redrivable {
@@ -211,8 +211,8 @@ fn check_kept(plan: &Plan) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::input(format!(
-        "nothing was changed: these streams have shorter retention than in the backup, so restored \
-         events would be deleted again. First run:\n{}",
+        "cannot restore the backup: some existing streams have shorter retention than in the backup and \
+         would delete the restored events; nothing was changed. Run these commands first:\n{}",
         first.join("\n")
     )))
 }

@@ -58,8 +58,8 @@ pub async fn run(args: Args) -> Outcome {
     }
     if is_damaged {
         eprintln!(
-            "meridian: run `meridian backup create --full` to create an intact backup of the cluster's \
-             current data; do not prune backups until then"
+            "meridian: the backup is damaged. Create a new one with `meridian backup create --full` \
+             before you prune any backups"
         );
     }
     Ok(if findings.is_empty() { Exit::Ok } else { Exit::NotSo })

@@ -147,12 +147,12 @@ pub async fn run(command: Command) -> Outcome {
             let budget = args.among(args.which.siblings(&admin).await?)?;
             let put = admin.put_budget(budget.clone()).await;
             let put = about(&admin, [Name::Organisation(&args.which.organisation)], put).await?;
-            eprintln!("{} {}", args.which.title(), if put.changed { "is set" } else { "is unchanged" });
+            eprintln!("{} {}", args.which.title(), if put.changed { "was saved" } else { "is unchanged" });
             if let Ok(Some(organisation)) = admin.organisation(&budget.organisation).await
                 && fits_nobody(&budget.labels, &organisation)
             {
                 let warning = format!(
-                    "no tenant of {} has the labels {}, so the budget counts no cost; run `meridian \
+                    "the budget tracks no cost, because no tenant of {} has the labels {}; run `meridian \
                      organisation describe` to see the existing labels",
                     organisation.name,
                     words::labels(&budget.labels)

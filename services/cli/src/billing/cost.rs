@@ -71,7 +71,7 @@ fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
     if cost.rows.is_empty() && cost.totals.is_empty() && cost.left_out.is_empty() {
         let whose = "only an organisation's owners and the billing role can see its cost";
         return vec![format!(
-            "{}: no cost is visible to you: {whose}. Run `meridian usage` to see tenant usage",
+            "cannot show the cost for {}: {whose}. Run `meridian usage` to see tenant usage",
             cost.month
         )];
     }
@@ -87,7 +87,7 @@ fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
             _ if cost.sealed => "a sealed invoice keeps the labels from the time it was sealed",
             _ => "run `meridian organisation describe` to see the existing labels",
         };
-        notes.push(format!("no cost is attributed to a {by}: {why}"));
+        notes.push(format!("cannot group the cost by {by}: {why}"));
     }
     notes.extend(cost.left_out.iter().map(|why| format!("not included: {why}")));
     notes
@@ -129,10 +129,10 @@ web      10.50  EUR
         assert_eq!(page("team", &cost).text(), expected);
         assert_eq!(notes("team", &cost).len(), 1);
         cost.rows.remove(0);
-        assert!(notes("taem", &cost)[1].contains("no cost is attributed to a taem"));
+        assert!(notes("taem", &cost)[1].contains("cannot group the cost by taem"));
         assert!(notes("principal", &cost)[1].contains("authentication is enabled"));
         cost.sealed = true;
         assert!(notes("team", &cost)[1].contains("keeps the labels"));
-        assert!(notes("team", &v1::GetCostResponse::default())[0].contains("no cost is visible to you"));
+        assert!(notes("team", &v1::GetCostResponse::default())[0].contains("cannot show the cost for"));
     }
 }

@@ -111,7 +111,7 @@ async fn start(args: &Start) -> Outcome {
         let message = format!("{}; the window length cannot be changed", begun(&metering));
         return Err(Failure { exit: Exit::Refused, message });
     }
-    eprintln!("{}{}", if is_new { "" } else { "nothing was changed: " }, begun(&metering));
+    eprintln!("{}{}", if is_new { "" } else { "no change: " }, begun(&metering));
     Ok(Exit::Ok)
 }
 

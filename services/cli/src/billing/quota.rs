@@ -241,7 +241,7 @@ async fn set(Set { whose, limits, asked }: &Set) -> Result<(), Failure> {
         true => lift(&admin, &quota).await?,
         false => about(&admin, [Name::Tenant(&quota.tenant)], admin.put_quota(quota.clone()).await).await?,
     };
-    eprintln!("{}{}", if changed { "" } else { "nothing was changed: " }, said(&quota));
+    eprintln!("{}{}", if changed { "" } else { "quota unchanged: " }, said(&quota));
     Ok(())
 }
 

@@ -164,7 +164,7 @@ async fn apply(Apply { card: name, file, dry_run, asked }: &Apply) -> Result<(),
     let version = put.rate_card.unwrap_or_default().version;
     match (put.changed, dry_run) {
         (false, _) => eprintln!("rate card {name} is unchanged at version {version}"),
-        (true, true) => eprintln!("rate card {name} would be accepted; nothing was changed"),
+        (true, true) => eprintln!("rate card {name} is valid (dry run; nothing was changed)"),
         (true, false) => eprintln!("rate card {name} is now at version {version}"),
     }
     Ok(())

@@ -168,9 +168,9 @@ fn page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
 fn how_final(usage: &v1::GetUsageResponse) -> String {
     let month = human::plain(&usage.month);
     match usage.sealed_through_ms {
-        0 => format!("{month}: no window is sealed in all regions yet, so all figures may still increase"),
+        0 => format!("{month}: all figures may still increase, because no usage window is sealed in all regions yet"),
         ms if usage.month.parse::<Month>().is_ok_and(|month| month.end().0 <= ms) => {
-            format!("{month}: all its windows are sealed")
+            format!("{month}: all usage windows are sealed")
         }
         ms => {
             format!("{month}: sealed through {}; usage after that time may still increase", moment::text(ms))
@@ -221,8 +221,8 @@ mod tests {
     #[test]
     fn it_is_said_what_may_still_grow() {
         let said = |sealed_through_ms| how_final(&v1::GetUsageResponse { sealed_through_ms, ..usage() });
-        assert!(said(0).contains("no window"));
+        assert!(said(0).contains("no usage window"));
         assert!(said(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
-        assert!(said(1_711_929_600_000).contains("all its windows"));
+        assert!(said(1_711_929_600_000).contains("all usage windows"));
     }
 }

@@ -51,7 +51,7 @@ pub fn labels(labels: &Labels) -> String {
 /// That something cannot be taken away, as it is not among those that there are: it may be misspelt.
 pub fn not_among<'a>(what: &str, name: &str, names: impl IntoIterator<Item = &'a String>) -> Failure {
     let like = near::among(name, names.into_iter().map(String::as_str));
-    Failure::input(crate::human::plain(&format!("nothing was changed: {what} {name} was not found{like}")))
+    Failure::input(crate::human::plain(&format!("cannot change or remove {what} {name}: not found{like}; nothing was changed")))
 }
 
 #[cfg(test)]

@@ -48,8 +48,9 @@ fn told(open: &[(Lane, Offset)], end: &Cursor, regions: &Regions) -> Vec<String>
     let lines = before.map(|(Lane { partition, origin, .. }, first)| {
         let region = regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         format!(
-            "a transaction is open in partition {partition} from {region}, since offset {first}; waiting \
-             until the producer commits or aborts, or transaction.timeout.ms expires"
+            "waiting for an open transaction in partition {partition} from {region} (first offset \
+             {first}). Reading resumes when the producer commits or aborts, or when \
+             transaction.timeout.ms expires"
         )
     });
     lines.collect()
@@ -72,6 +73,6 @@ mod tests {
         let regions: Regions = [(RegionId(1), "us".to_owned())].into();
         let lines = told(&open, &end, &regions);
         assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(lines[0].contains("open in partition 1 from us, since offset 9;"), "{lines:?}");
+        assert!(lines[0].contains("open transaction in partition 1 from us (first offset 9)"), "{lines:?}");
     }
 }

@@ -36,18 +36,18 @@ fn told(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
     });
     let (exit, why) = match reached {
         Some(reached) => {
-            (Exit::Refused, format!("because {reached}: see `meridian quota list`, or increase --timeout"))
+            (Exit::Refused, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
         }
         // A node whose region has no majority reads out what it holds, and can't tell whether that is all.
         None => (
             Exit::Unreachable,
-            "and no node confirmed that all events were read. Check `meridian node list` for nodes that \
-             are down, and check whether the tenant has an egress quota"
+            "and the stream may have more events. Check `meridian node list` for nodes that are down, \
+             and `meridian quota list` for an egress quota"
                 .to_owned(),
         ),
     };
     let message = format!(
-        "no event received for {}, {why}; use --print-cursor to get a position to resume from",
+        "timed out after {} without an event, {why}. Use --print-cursor to get a position to resume from",
         human::time(waited)
     );
     Failure { exit, message }

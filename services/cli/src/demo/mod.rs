@@ -244,7 +244,7 @@ impl Demo {
             let (held, asked) = (human::events(report.events), human::count(total));
             return Err(Failure {
                 exit: Exit::NotSo,
-                message: format!("{held} stored, but {asked} published"),
+                message: format!("the number of stored events ({held}) differs from the number published ({asked})"),
             });
         }
         output::line(format_args!(

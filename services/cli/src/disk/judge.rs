@@ -111,8 +111,8 @@ pub fn beside_node(
     findings.add(
         Verdict::Ok,
         format!(
-            "the node is running ({}); stop the node for a full check, which covers in-progress writes, \
-             the index, the Raft logs and whether the node can restart",
+            "the node is running ({}), so this check is partial. Stop the node to also check in-progress \
+             writes, the index, the Raft logs and whether the node can restart",
             folder.holder.as_deref().unwrap_or("another process")
         ),
     );
@@ -257,8 +257,8 @@ impl Findings {
             self.add(
                 Verdict::Ok,
                 format!(
-                    "the last write was interrupted when the process exited (file {}, byte {}); the \
-                     write was never acknowledged and will be discarded",
+                    "the process exited during its last write (file {}, byte {}); that write was never \
+                     acknowledged and will be discarded",
                     torn.file, torn.at
                 ),
             );

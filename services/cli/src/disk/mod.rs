@@ -107,7 +107,7 @@ fn inspect(args: &Inspect) -> Outcome {
     let (mut folder, config) = args.folder.open()?;
     if let Some(holder) = &folder.holder {
         eprintln!(
-            "the node is running ({holder}), so the contents of the disk may change while they are read"
+            "the node is running ({holder}), so the data on the disk may change during this command"
         );
     }
     if args.wanted.is_some() {

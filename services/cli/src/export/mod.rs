@@ -70,8 +70,8 @@ pub async fn run(args: Args) -> Outcome {
     }
     if !is_whole {
         eprintln!(
-            "meridian: skipped region-scoped consumer groups and work queues; to export them, set \
-             --region to the region that the provider connects to"
+            "meridian: skipped regional consumer groups and work queues; to export them, pass --region \
+             with the region that the Terraform provider connects to"
         );
     }
     if args.tenant.is_none() {

@@ -68,8 +68,8 @@ impl Queue {
             let dropped = human::events(self.dropped);
             let dropped = Tone::Unsettled.paint(&dropped);
             page.line(format_args!(
-                "lost:         {dropped} never processed because of retention, a trim or a skipped \
-                 transaction (the count can be too high if the stream has transactions)"
+                "lost:         {dropped} never processed (deleted by retention or a trim, or part of a \
+                 skipped transaction). The count can be too high if the stream has transactions"
             ));
         }
         if self.lost > self.dropped {

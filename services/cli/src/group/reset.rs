@@ -54,7 +54,7 @@ pub async fn reset(args: Reset, kind: Kind) -> Outcome {
         confirm(&plan, &format!("{kind} {group}"), stream, args.yes)?;
         // What was said is what happens, whatever has been published or passed since.
         let place = Cursor::from_bytes(&plan.after).map_err(|error| {
-            Failure::input(format!("nothing was changed: the node returned an invalid cursor: {error}"))
+            Failure::input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
         })?;
         let done = admin.reset_group(stream, group, StartFrom::Cursor(place), false).await;
         near::group(&admin, stream, group, done).await?;

@@ -166,7 +166,8 @@ impl From<ImportError> for Failure {
                 (
                     Exit::BadInput,
                     format!(
-                        "topic {name} does not exist in Kafka{near}, or this user is not authorized to see it"
+                        "topic {name} does not exist in Kafka{near}, or the Kafka user is not authorized \
+                         to see the topic"
                     ),
                 )
             }

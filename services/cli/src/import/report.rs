@@ -140,7 +140,7 @@ fn but(progress: &Progress) -> String {
 /// For programs, and for people.
 fn of_phase(phase: Phase) -> (&'static str, &'static str) {
     match phase {
-        Phase::Copying => ("copying", "the import has fallen behind: do not switch yet"),
+        Phase::Copying => ("copying", "the import has fallen behind: do not switch clients to Meridian yet"),
         Phase::ReadersCanSwitch => (
             "readers_can_switch",
             "READERS CAN SWITCH: the import has caught up. Stop a group's members in Kafka, and start \
@@ -182,7 +182,8 @@ fn of_group(state: GroupState) -> (&'static str, &'static str) {
         ),
         GroupState::Queue => (
             "queue",
-            "is skipped on streams that have a work queue of the same name: delete the queue to import the group",
+            "is skipped on streams that have a work queue of the same name; to import the group, delete \
+             that queue",
         ),
         GroupState::Unknown => (
             "unknown",
@@ -239,7 +240,8 @@ pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
         let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
         output::line(format_args!("groups: {groups}"))?;
     }
-    let message = "some topics cannot be copied, so the import would fail without copying anything; skip them with --exclude".to_owned();
+    let message = "some topics cannot be copied, so the import would fail without copying anything; skip those topics \
+     with --exclude".to_owned();
     if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::NotSo, message }) }
 }
 

@@ -176,8 +176,8 @@ fn events(link: &LinkRow) -> String {
 /// not heard yet that all is stored there.
 fn counted(look: &Look) -> Option<&'static str> {
     look.at_risk.iter().any(|risk| risk.events > 0).then_some(
-        "(link lag counts events that are known to be missing from the mirror; data at risk counts \
-         events that no other region has confirmed as stored)",
+        "(link lag: events known to be missing from the mirror. Data at risk: events that no other \
+         region has confirmed storing)",
     )
 }
 

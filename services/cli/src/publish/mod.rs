@@ -363,7 +363,7 @@ fn report(args: &Args, file: &str, tally: &Tally, took: Duration, end: End) -> O
     }
     if let deleted @ 1.. = tally.deleted() {
         eprintln!(
-            "meridian: stream {} was deleted and recreated while publishing: lost {} that went to the deleted stream",
+            "meridian: stream {} was deleted and recreated during publishing; lost {} sent to the deleted stream",
             args.stream,
             human::events(deleted)
         );

@@ -55,8 +55,8 @@ impl Progress {
         if holds_back && self.begun.elapsed() >= SILENCE {
             self.holds_back = None;
             self.say(
-                "no event so far has the requested field; publishing starts when an event has the field \
-                 (use --allow-missing to publish without it)",
+                "waiting for an event with the requested field before publishing starts; use \
+                 --allow-missing to publish events without the field",
             );
         }
         let events = tally.acknowledged();
@@ -65,7 +65,7 @@ impl Progress {
         }
         if let Some(trouble) = trouble.filter(|_| !self.is_advised && self.moved.1.elapsed() >= STANDSTILL) {
             self.is_advised = true;
-            self.say(&format!("no events are being acknowledged ({trouble}); retrying: {ELSEWHERE}"));
+            self.say(&format!("the cluster is not acknowledging events ({trouble}); retrying. Note that {ELSEWHERE}"));
         }
         let rate = events as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
         let mut message = format!("{}, {}/s", human::events(events), human::count(rate as u64));

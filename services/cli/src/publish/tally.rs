@@ -169,7 +169,7 @@ impl Tally {
         let twice = match self.beyond + self.unknown {
             0 => String::new(),
             twice => {
-                format!("; this may duplicate {} already sent beyond that position", human::events(twice))
+                format!("; resuming may duplicate {} that the command had already sent", human::events(twice))
             }
         };
         match self.through_event {
@@ -286,7 +286,7 @@ impl fmt::Display for Summary {
         }
         if self.not_in_regions > 0 {
             let (events, regions) = (human::events(self.not_in_regions), self.regions);
-            write!(f, "; {events} stored locally but not in {regions} regions before the timeout")?;
+            write!(f, "; {events} stored in this region, but not confirmed in {regions} regions before the timeout")?;
         }
         Ok(())
     }
@@ -317,12 +317,12 @@ mod tests {
             let mut tally = Tally::new().for_regions(asked);
             tally.add((1, 1), 10, ack(0, 1));
             tally.add_regions(2, 0);
-            assert!(!tally.summary("s", Duration::from_secs(1)).to_string().contains("stored locally"));
+            assert!(!tally.summary("s", Duration::from_secs(1)).to_string().contains("stored in this region"));
             tally.add((2, 2), 10, ack(1, 1));
             tally.add_regions(1, wanted - 1);
             let summary = tally.summary("s", Duration::from_secs(1));
             assert_eq!((summary.events, summary.not_in_regions, summary.regions), (2, 1, wanted));
-            let text = format!("1 event stored locally but not in {wanted} regions before the timeout");
+            let text = format!("1 event stored in this region, but not confirmed in {wanted} regions before the timeout");
             assert!(summary.to_string().ends_with(&text), "{summary}");
         }
     }
@@ -356,7 +356,7 @@ mod tests {
         );
         assert_eq!(
             tally.how_to_go_on(),
-            "\nresume with --skip 2; this may duplicate 2 events already sent beyond that position"
+            "\nresume with --skip 2; resuming may duplicate 2 events that the command had already sent"
         );
         assert_eq!(tally.first_failure(), Some(&(4, PublishError::Closed)));
         let summary = tally.summary("s", Duration::from_secs(1));

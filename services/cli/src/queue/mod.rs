@@ -225,8 +225,8 @@ fn told(redriven: u32, gone: u32) -> String {
     match gone {
         0 => redriven,
         gone => format!(
-            "{redriven}; {} cannot be redriven, because the stream no longer retains the originals; read \
-             the dead-letter stream instead",
+            "{redriven}; {} cannot be redriven, because the stream no longer retains the originals. \
+             Consume the dead-letter stream to get those events",
             human::events(u64::from(gone))
         ),
     }

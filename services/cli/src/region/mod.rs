@@ -46,7 +46,7 @@ pub async fn run(command: Command) -> Outcome {
     admin.set_replication(args.replicas).await?;
     let region = admin.topology().await?.region;
     eprintln!(
-        "set region {region} to {} per shard; `meridian shard list` shows the progress",
+        "region {region} will keep {} per shard; `meridian shard list` shows the progress",
         human::counted(args.replicas.into(), "replica")
     );
     Ok(Exit::Ok)

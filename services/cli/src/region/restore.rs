@@ -113,8 +113,8 @@ pub async fn run(args: Restore) -> Outcome {
         let left = plan.voters.iter().filter(|voter| !plan.lost.contains(voter)).count();
         if left > plan.voters.len() / 2 {
             eprintln!(
-                "{left} of {} voters remain, which is a majority: the restore will be rejected unless a \
-                 shard has lost a majority of its replicas",
+                "{left} of {} voters remain, which is a majority. The restore will be rejected \
+                 unless a shard has lost a majority of its replicas",
                 plan.voters.len()
             );
         }
@@ -333,7 +333,8 @@ fn print(plan: &Plan, names: &Names) -> Result<(), Failure> {
     }
     match (plan.missing_events, plan.missing_bytes) {
         (Some(0), _) => output::line(format_args!(
-            "missing: no known events. However, an acknowledged event is lost if only the lost nodes knew of it"
+            "missing: no known events. However, an acknowledged event is lost if only the lost nodes \
+             knew of it"
         )),
         (Some(events), Some(bytes)) => output::line(format_args!(
             "missing: at least {} ({}). The region reported these events, but no reachable node stores them",

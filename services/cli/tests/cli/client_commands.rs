@@ -537,7 +537,7 @@ fn a_node_that_does_not_know_whether_that_is_all_holds_up_no_script() {
     server.faults(Faults { alone: true, ..Faults::default() });
     let output = at(&server, &["consume", "s", "--until-caught-up", "--timeout", "1s"]);
     assert_eq!((code(&output), out(&output).as_str()), (4, "1\n2\n3\n"), "{}", err(&output));
-    assert!(err(&output).contains("no node confirmed that all events were read"), "{}", err(&output));
+    assert!(err(&output).contains("and the stream may have more events"), "{}", err(&output));
 }
 
 #[test]

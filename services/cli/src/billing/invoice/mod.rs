@@ -233,8 +233,8 @@ async fn credit(Credit { which, reason, line, amount, json, sure, asked }: Credi
         eprintln!("{} already exists", page::title(&note));
     } else if line != 0 && is_rest {
         eprintln!(
-            "credited the part of line {line} that earlier credit notes did not cover, up to the \
-             invoice's remaining amount"
+            "credited the remaining amount of line {line} (after earlier credit notes, and at most the \
+             invoice's remaining amount)"
         );
     }
     if json { output::json(&page::summary_json(&note)) } else { output::text(page::listed(&[note]).text()) }?;

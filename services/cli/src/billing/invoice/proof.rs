@@ -74,8 +74,8 @@ async fn check_may_read(client: &Client) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!(
-        "you do not have permission to read {stream}, which contains the usage of all tenants; add \
-         --at-node to compute on a node"
+        "cannot read stream {stream} (the usage of all tenants): permission denied; add --at-node to run \
+         the computation on a node"
     );
     Err(Failure { exit: Exit::Refused, message })
 }

@@ -65,7 +65,7 @@ pub fn judge_listeners(facts: &Facts) -> Vec<Finding> {
             Some(settings) => open(settings),
             None if node.told().is_some() => {
                 let found =
-                    "settings were not checked: this version of the CLI does not recognise all of them";
+                    "cannot check the node's settings: this version of the CLI does not recognise some of them";
                 vec![(
                     Verdict::Warning,
                     found.to_owned(),

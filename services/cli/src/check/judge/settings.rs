@@ -41,8 +41,8 @@ fn held_back(facts: &Facts) -> Option<Finding> {
         return None;
     }
     let found = format!(
-        "the cluster is held at feature level {} by {}; the features of level {highest} are unavailable, \
-         although other nodes support them",
+        "the cluster stays at feature level {} until you upgrade {}; the other nodes already support \
+         level {highest}",
         facts.world.feature_level,
         facts.names.list(&behind)
     );

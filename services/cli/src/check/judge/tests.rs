@@ -382,7 +382,7 @@ const CASES: &[Case] = &[
             (Check::Access, Problem, "4", "anyone who can reach the listener has full access"),
             (Check::Access, Warning, "5", "the admin listener has no certificate"),
             (Check::Access, Problem, "6", "raft.test_switch"),
-            (Check::Access, Warning, "7", "settings were not checked"),
+            (Check::Access, Warning, "7", "cannot check the node's settings"),
         ],
     ),
     (
@@ -397,7 +397,7 @@ const CASES: &[Case] = &[
                 Check::Versions,
                 Warning,
                 "",
-                "held at feature level 4 by us-1 (1); the features of level 5 are unavailable",
+                "stays at feature level 4 until you upgrade us-1 (1); the other nodes already support level 5",
             ),
         ],
     ),

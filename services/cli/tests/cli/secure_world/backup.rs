@@ -105,7 +105,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     let said = user.is_refused(&format!("backup create theirs --api-key-file billing.key {us}"));
     assert!(
         said.contains("default/orders: events since backup 1")
-            && said.contains("1 stream could not be backed up"),
+            && said.contains("cannot back up 1 stream"),
         "{said}"
     );
     user.does("backup prune theirs --keep-last 1 --yes");

@@ -89,7 +89,7 @@ fn what_a_cut_link_holds_up_is_stored_here_and_told_of_there_once_it_heals() {
         let wait = ["--regions", regions, "--regions-within", "500ms"];
         let file = ["publish", stream, "--region", "us", "--file", name];
         let said = world.cli(&[&file[..], &wait[..]].concat()).ok().stderr;
-        assert!(said.contains("1 event stored locally but not in 2 regions"), "{said}");
+        assert!(said.contains("1 event stored in this region, but not confirmed in 2 regions"), "{said}");
     }
 
     cable.heal();

@@ -57,7 +57,7 @@ func TestTransactionAndCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 	line, err := bufio.NewReader(said).ReadString('\n')
-	if !strings.Contains(line, "a transaction is open in partition 0 from us, since offset 26") {
+	if !strings.Contains(line, "an open transaction in partition 0 from us (first offset 26)") {
 		t.Errorf("it says %q: %v", line, err)
 	}
 	end(ctx, t, producer, kgo.TryCommit)

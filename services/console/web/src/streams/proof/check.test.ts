@@ -231,7 +231,7 @@ test('what one region has dropped is compared among the others', async () => {
   const eu = region('eu');
   eu.lanes[0]?.frames.splice(0, 30);
   expect(verdict(await check(region('us'), eu, region('ap')))).toBe(
-    '180 events in 2 lanes, byte-identical in the regions that retain them; retention in eu has deleted 90 events',
+    '180 events in 2 lanes, byte-identical in the regions that retain them; region eu no longer stores 90 events (deleted by retention)',
   );
   const report = await check(region('us'), eu, { ...region('ap'), damaged: 75 });
   expect(statuses(report, 0)).toEqual([OK, OK, { status: 'damaged', damagedAt: 75n, damage: 'crc' }]);

@@ -13,7 +13,7 @@ export function verdict(report: Report): string {
     const compared = `${counted(report.events, 'event')} in ${counted(report.lanes.length, 'lane')}`;
     const clauses = dropped(report);
     if (clauses === '') return `${compared}, byte-identical in ${regions}`;
-    if (report.events === 0n) return `nothing to compare${clauses}`;
+    if (report.events === 0n) return `0 events compared${clauses}`;
     return `${compared}, byte-identical in the regions that retain them${clauses}`;
   }
   if (!mayHeal(report)) return 'the data DIFFERS between regions';
@@ -25,7 +25,7 @@ export function verdict(report: Report): string {
   const why = [isBehind && 'some mirrors are behind', isSilent && 'some regions are unavailable']
     .filter(Boolean)
     .join(' and ');
-  return `not verified: ${why}; all compared data is identical`;
+  return `cannot complete the verification: ${why}; the data compared so far is identical`;
 }
 
 /** Clauses about the events that only some regions still keep; empty if all keep the same. */
@@ -41,7 +41,7 @@ function dropped({ lanes, events }: Report): string {
     }
   }
   const clauses = [...byRegion].map(
-    ([name, count]) => `; retention in ${name} has deleted ${counted(count, 'event')}`,
+    ([name, count]) => `; region ${name} no longer stores ${counted(count, 'event')} (deleted by retention)`,
   );
   if (kept > events && clauses.length > 0) {
     clauses.push(`; only one region retains ${counted(kept - events, 'event')}`);

@@ -238,7 +238,7 @@ fn how_made(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String 
     }
     match name.as_str() {
         _ if !tenant.is_system() => {
-            format!("create it with `meridian stream create {name} --tenant {tenant}`")
+            format!("if you need a new stream, run `meridian stream create {name} --tenant {tenant}`")
         }
         AUDIT_STREAM => {
             "the audit stream is created when authentication is enabled (`auth.required`)".to_owned()

@@ -38,11 +38,11 @@ pub(crate) enum CallerRefused {
     NoAccount(PrincipalName),
     /// The same whether there is such a principal or not, and whatever keys it has.
     #[error(
-        "cannot authenticate {0} with SCRAM. Check that the password is a valid API key, and that the \
-         username is the key's principal, such as billing or user:ada@example.com. A key does not work \
-         with SCRAM if it was created before the cluster accepted Kafka clients or before all nodes \
-         supported SCRAM. In that case, create a new key with `meridian api-key create {0}`, or set \
-         sasl.mechanism to PLAIN"
+        "the password is mistyped, revoked or expired, or does not work with SCRAM. The password must be \
+         an API key of {0}. The username must be the key's principal, such as billing or \
+         user:ada@example.com. A key does not work with SCRAM if it was created before the cluster \
+         accepted Kafka clients or before all nodes supported SCRAM. In that case, create a new key with \
+         `meridian api-key create {0}`, or set sasl.mechanism to PLAIN"
     )]
     NotProven(String),
     #[error(

@@ -18,7 +18,7 @@ import (
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
 
-// Limit for anything that must eventually happen. It is generous because the machine may be busy.
+// Timeout for anything that must eventually happen. It is generous because the machine may be busy.
 const eventuallyTimeout = 90 * time.Second
 
 type node struct {
@@ -143,7 +143,7 @@ func (c *cluster) connect(r *region) *meridian.Client {
 	return client
 }
 
-// laneOf names a lane's region. `meridian dev` numbers the regions from 1.
+// laneOf converts a client's lane to the model's. `meridian dev` numbers the regions from 1.
 func (c *cluster) laneOf(l meridian.Lane) lane {
 	return lane{c.Regions[l.Origin.Region-1].Name, l.Partition}
 }

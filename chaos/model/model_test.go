@@ -1,5 +1,6 @@
-// Package model runs every kind of client at once against real processes, under random operations and faults. Every acknowledged event must reach
-// every reader in key order, or that reader must be told. The seed fixes the operations and their order, but not the timing.
+// Package model runs every kind of client at once against real processes, under random operations and faults. Every acknowledged event
+// must reach every reader in key order, or be reported to that reader as a gap. The seed fixes the operations and their order, but not
+// the timing.
 package model
 
 import (
@@ -76,11 +77,11 @@ func stopAll(applications []*application) {
 type scenario struct {
 	*cluster
 	random           *rand.Rand
-	began            time.Time
+	startTime        time.Time
 	model            model
 	clients          map[*region]*meridian.Client
 	writers, readers []*application
-	// Each verifies one reader, once the cluster is healthy and the publishers have stopped.
+	// Each function verifies one reader, once the cluster is healthy and the publishers have stopped.
 	verifiers []func(expected []*event, deadline time.Time)
 
 	partitions atomic.Uint32
@@ -90,7 +91,7 @@ type scenario struct {
 }
 
 func (s *scenario) log(format string, args ...any) {
-	s.t.Logf("%6.1f s  %s", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
+	s.t.Logf("%6.1f s  %s", time.Since(s.startTime).Seconds(), fmt.Sprintf(format, args...))
 }
 
 func (s *scenario) check(reader string, err error) {
@@ -106,7 +107,7 @@ func (s *scenario) launch(list *[]*application, name string, t task) {
 }
 
 // expect registers a reader that must get every event. lost, if given, counts the events that the server reports as lost for it.
-func (s *scenario) expect(name string, promised promises, lost func() (int, error)) *observations {
+func (s *scenario) expect(name string, guaranteed guarantees, lost func() (int, error)) *observations {
 	seen := &observations{}
 	s.verifiers = append(s.verifiers, func(expected []*event, deadline time.Time) {
 		s.check(name, poll(deadline, func() error {
@@ -118,7 +119,7 @@ func (s *scenario) expect(name string, promised promises, lost func() (int, erro
 			}
 			return describeMissing(missing)
 		}))
-		s.check(name, s.model.checkOrder(seen, promised))
+		s.check(name, s.model.checkOrder(seen, guaranteed))
 	})
 	return seen
 }
@@ -138,8 +139,8 @@ func (s *scenario) startClients() {
 	home := s.Regions[0]
 	s.run(home, "group", "create", stream, "global-group", "--scope", "global")
 	s.run(home, "queue", "create", stream, "global-queue", "--scope", "global", "--ordered-by-key", "--lease", "2s", "--max-tries", "1000")
-	globalGroup := s.expect("global group", promises{orderAcrossLanes: true}, nil)
-	globalQueue := s.expect("global queue", promises{orderAcrossLanes: true}, s.lostJobs(home, "global-queue"))
+	globalGroup := s.expect("global group", guarantees{orderAcrossLanes: true}, nil)
+	globalQueue := s.expect("global queue", guarantees{orderAcrossLanes: true}, s.lostJobs(home, "global-queue"))
 	for _, r := range s.Regions {
 		client := s.connect(r)
 		s.clients[r] = client
@@ -156,16 +157,16 @@ func (s *scenario) startClients() {
 		table := &observations{}
 		s.verifiers = append(s.verifiers, func(expected []*event, deadline time.Time) {
 			s.check(latest, poll(deadline, func() error { return s.model.checkTable(table, expected) }))
-			s.check(latest, s.model.checkOrder(table, promises{exactlyOnce: true, orderAcrossLanes: true}))
+			s.check(latest, s.model.checkOrder(table, guarantees{exactlyOnce: true, orderAcrossLanes: true}))
 			s.check("a new "+latest, s.model.checkTable(s.readAll(r, stream, true), expected))
 		})
-		s.launch(&s.readers, plain, s.plainReader(client, stream, meridian.ConsumerOptions{}, s.expect(plain, promises{exactlyOnce: true, orderAcrossLanes: true}, nil)))
+		s.launch(&s.readers, plain, s.plainReader(client, stream, meridian.ConsumerOptions{}, s.expect(plain, guarantees{exactlyOnce: true, orderAcrossLanes: true}, nil)))
 		s.launch(&s.readers, latest, s.plainReader(client, stream, meridian.ConsumerOptions{LatestByKey: true}, table))
-		s.launch(&s.readers, group, s.groupMember(client, "regional", s.expect(group, promises{orderAcrossLanes: true}, nil)))
-		s.launch(&s.readers, queue, s.queueWorker(client, "ordered", s.expect(queue, promises{orderAcrossLanes: true}, s.lostJobs(r, "ordered"))))
-		s.launch(&s.readers, kafkaGroup, s.kafkaMember(r, "kafka", s.expect(kafkaGroup, promises{}, nil)))
-		// Several members wait neither for a region that is down nor for a Kafka producer with an old partition count.
-		shared := s.expect("shared-"+group, promises{orderAcrossLanesOf: grpc.name}, nil)
+		s.launch(&s.readers, group, s.groupMember(client, "regional", s.expect(group, guarantees{orderAcrossLanes: true}, nil)))
+		s.launch(&s.readers, queue, s.queueWorker(client, "ordered", s.expect(queue, guarantees{orderAcrossLanes: true}, s.lostJobs(r, "ordered"))))
+		s.launch(&s.readers, kafkaGroup, s.kafkaMember(r, "kafka", s.expect(kafkaGroup, guarantees{}, nil)))
+		// A group with several members waits neither for a region that is down nor for a Kafka producer with an old partition count.
+		shared := s.expect("shared-"+group, guarantees{orderAcrossLanesOf: grpc.name}, nil)
 		s.launch(&s.readers, "fast-shared-"+group, s.groupMember(client, "shared", shared))
 		s.launch(&s.readers, "slow-shared-"+group, s.slowGroupMember(client, "shared", 5*time.Millisecond, shared))
 		s.launch(&s.readers, "global-"+group, s.groupMember(client, "global-group", globalGroup))
@@ -178,7 +179,7 @@ func runScenario(t *testing.T, seed uint64) {
 	if seed%2 == 1 {
 		regions, nodes = "us,eu", 3
 	}
-	s := &scenario{cluster: startCluster(t, regions, nodes), random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(), clients: map[*region]*meridian.Client{}}
+	s := &scenario{cluster: startCluster(t, regions, nodes), random: rand.New(rand.NewPCG(seed, 0)), startTime: time.Now(), clients: map[*region]*meridian.Client{}}
 	s.log("to repeat these operations: chaos/model/test.sh -seed %d -seeds 1 -rounds %d", seed, *rounds)
 	s.partitions.Store(2)
 	s.run(s.Regions[0], "stream", "create", stream, "--partitions", "2")

@@ -1,4 +1,4 @@
-// What operators and faults do to the cluster while the clients run. Most operations toggle a state, so that they overlap.
+// Operator actions and faults that are applied while the clients run. Most operations toggle a state, so that they overlap.
 
 package model
 
@@ -13,7 +13,7 @@ import (
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
 
-// A round runs each of these once, in random order. A new feature adds its operation here, and its clients to startClients.
+// A round runs each operation once, in random order. A new feature adds its operation here, and its clients to startClients.
 var operations = []func(*scenario){
 	(*scenario).killNode,
 	(*scenario).stopNode,
@@ -38,14 +38,14 @@ func (s *scenario) heal() {
 	s.deadRegion = nil
 }
 
-// needCatalog brings a dead region back if the others have no majority without it.
-func (s *scenario) needCatalog() {
+// ensureCatalogQuorum restarts a dead region if the others have no majority without it.
+func (s *scenario) ensureCatalogQuorum() {
 	if len(s.Regions) == 2 {
-		s.needAllRegions()
+		s.ensureAllRegions()
 	}
 }
 
-func (s *scenario) needAllRegions() {
+func (s *scenario) ensureAllRegions() {
 	if s.deadRegion != nil {
 		s.log("restart region %s", s.deadRegion.Name)
 		s.heal()
@@ -79,7 +79,7 @@ func (s *scenario) killRegion() {
 var nextPartitionCount = map[uint32]uint32{2: 3, 3: 6, 6: 8, 8: 10}
 
 func (s *scenario) addPartitions() {
-	s.needCatalog()
+	s.ensureCatalogQuorum()
 	partitions := max(nextPartitionCount[s.partitions.Load()], s.partitions.Load()+1)
 	s.log("grow to %d partitions", partitions)
 	s.run(s.liveRegion(), "stream", "update", stream, "--partitions", strconv.Itoa(int(partitions)), "--yes")
@@ -87,7 +87,7 @@ func (s *scenario) addPartitions() {
 }
 
 func (s *scenario) trim() {
-	s.needAllRegions()
+	s.ensureAllRegions()
 	before := time.Now().Add(-500 * time.Millisecond).UTC().Truncate(time.Millisecond)
 	s.log("trim")
 	s.model.trimmedBefore = before.Add(time.Millisecond)
@@ -96,7 +96,7 @@ func (s *scenario) trim() {
 
 // The quota is about half of what the publishers send.
 func (s *scenario) toggleQuota() {
-	s.needCatalog()
+	s.ensureCatalogQuorum()
 	s.hasQuota = !s.hasQuota
 	ingress := "none"
 	if s.hasQuota {
@@ -106,7 +106,7 @@ func (s *scenario) toggleQuota() {
 	s.run(s.liveRegion(), "quota", "set", "--tenant", "default", "--ingress", ingress)
 }
 
-// Paused readers build the backlog that makes growth, trims and failovers interesting.
+// Paused readers build a backlog, which exposes bugs in partition increases, trims and failovers.
 func (s *scenario) pauseReaders() {
 	var paused []string
 	for _, r := range s.readers {
@@ -122,7 +122,7 @@ func (s *scenario) pauseReaders() {
 
 // A backup has every event that its region acknowledged before it began.
 func (s *scenario) backUpAndRestore() {
-	s.needAllRegions()
+	s.ensureAllRegions()
 	r := s.liveRegion()
 	s.restoreAndCheck(r, slices.DeleteFunc(s.model.acknowledged(), func(e *event) bool { return e.lane.region != r.Name }))
 }
@@ -133,14 +133,14 @@ func (s *scenario) restoreAndCheck(from *region, expected []*event) string {
 		s.toggleQuota() // it would apply to the restore too
 	}
 	s.restores++
-	name, place, to := fmt.Sprint("restored-", s.restores), filepath.Join(s.dir, "backups-"+from.Name), s.liveRegion()
+	name, backupDir, to := fmt.Sprint("restored-", s.restores), filepath.Join(s.dir, "backups-"+from.Name), s.liveRegion()
 	s.log("back up %s, and restore it in %s as %s", from.Name, to.Name, name)
-	s.run(from, "backup", "create", place)
-	s.run(to, "backup", "restore", place, "--stream", stream, "--as", name)
+	s.run(from, "backup", "create", backupDir)
+	s.run(to, "backup", "restore", backupDir, "--stream", stream, "--as", name)
 	seen := s.readAll(to, name, false)
 	// Offsets differ in the new stream, so only the trim itself can excuse an event.
 	expected = slices.DeleteFunc(slices.Clone(expected), s.model.mayBeTrimmed)
-	s.check(name, s.model.checkOrder(seen, promises{exactlyOnce: true}))
+	s.check(name, s.model.checkOrder(seen, guarantees{exactlyOnce: true}))
 	eventually(s.t, name+" is complete", func() error { return describeMissing(s.model.unreported(s.readAll(to, name, false), expected)) })
 	return name
 }

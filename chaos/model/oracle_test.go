@@ -1,4 +1,4 @@
-// The model: what was published, what each reader saw, and the rules that relate them.
+// The oracle: records the published events and each reader's deliveries, and checks them against each other.
 
 package model
 
@@ -18,13 +18,13 @@ type lane struct {
 type outcome int
 
 const (
-	unknown      outcome = iota // no answer yet, or an error after which the event may be stored
+	unknown      outcome = iota // no response yet, or an error after which the event may be stored
 	acknowledged                // for a transaction: committed
-	rejected                    // refused or aborted; no reader may see it
+	rejected                    // rejected or aborted; no reader may see it
 )
 
 type event struct {
-	id        int // rises in publishing order
+	id        int // increases in publishing order
 	writer    string
 	key       string
 	tombstone bool
@@ -86,7 +86,7 @@ type gap struct {
 	first, next uint64
 }
 
-// observations is what one reader saw. The members of a group share one.
+// observations holds the events and gaps that one reader received. The members of a group share one.
 type observations struct {
 	sync.Mutex
 	deliveries []delivery
@@ -115,17 +115,17 @@ func (o *observations) snapshot() ([]delivery, []gap) {
 	return slices.Clone(o.deliveries), slices.Clone(o.gaps)
 }
 
-// promises is what a kind of reader guarantees besides the order within each lane.
-type promises struct {
+// guarantees lists a reader's guarantees beyond the order within each lane.
+type guarantees struct {
 	exactlyOnce bool
 	// A key's events from one region keep their order when they lie in several lanes.
 	orderAcrossLanes bool
-	// The same, for only this writer's events.
+	// Like orderAcrossLanes, but only for the events of the named writer.
 	orderAcrossLanesOf string
 }
 
 // checkOrder finds rejected events, duplicates, and keys whose events first arrived out of order.
-func (m *model) checkOrder(o *observations, promised promises) error {
+func (m *model) checkOrder(o *observations, guaranteed guarantees) error {
 	type sequence struct {
 		writer, key string
 		lane        lane
@@ -141,14 +141,14 @@ func (m *model) checkOrder(o *observations, promised promises) error {
 			return fmt.Errorf("%v was delivered although it was refused or aborted", e)
 		case e.outcome == unknown:
 			continue
-		case seen[e.id] && promised.exactlyOnce:
+		case seen[e.id] && guaranteed.exactlyOnce:
 			return fmt.Errorf("%v was delivered twice", e)
 		case seen[e.id]:
 			continue
 		}
 		seen[e.id] = true
 		s := sequence{e.writer, e.key, e.lane}
-		if promised.orderAcrossLanes || promised.orderAcrossLanesOf == e.writer {
+		if guaranteed.orderAcrossLanes || guaranteed.orderAcrossLanesOf == e.writer {
 			s.lane = lane{}
 		}
 		if before := last[s]; before != nil && before.id > e.id {

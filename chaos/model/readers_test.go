@@ -53,7 +53,7 @@ func (c *cluster) groupMember(client *meridian.Client, group string, o *observat
 	return c.slowGroupMember(client, group, 0, o)
 }
 
-// slowGroupMember takes this long for each event, so that other members get ahead of it.
+// slowGroupMember sleeps for delay after each event, so that other members get ahead of it.
 func (c *cluster) slowGroupMember(client *meridian.Client, group string, delay time.Duration, o *observations) task {
 	return func(ctx context.Context) error {
 		member, err := client.NewGroupConsumer(stream, group, meridian.GroupOptions{SessionTimeout: sessionTimeout, CommitEvery: commitInterval})

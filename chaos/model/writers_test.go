@@ -29,7 +29,7 @@ type writer struct {
 }
 
 // bursts calls publish until the context ends or publish fails.
-func (w *writer) bursts(ctx context.Context, sharesKeys bool, publish func([]*event) error) error {
+func (w *writer) sendBursts(ctx context.Context, sharesKeys bool, publish func([]*event) error) error {
 	for ctx.Err() == nil {
 		burst := make([]*event, 1+w.random.IntN(5))
 		for i := range burst {
@@ -53,7 +53,7 @@ func (w *writer) grpc(ctx context.Context, client *meridian.Client) error {
 		return err
 	}
 	defer publisher.Close(ctx)
-	return w.bursts(ctx, true, func(burst []*event) (err error) {
+	return w.sendBursts(ctx, true, func(burst []*event) (err error) {
 		deliveries := make([]meridian.Delivery, len(burst))
 		for i, e := range burst {
 			headers := []meridian.Header{{Key: idHeader, Value: []byte(strconv.Itoa(e.id))}}
@@ -82,11 +82,11 @@ func (w *writer) kafka(ctx context.Context) error {
 		return err
 	}
 	defer client.Close()
-	return w.bursts(ctx, false, func(burst []*event) error {
+	return w.sendBursts(ctx, false, func(burst []*event) error {
 		if err := w.produce(ctx, client, burst); err != nil {
 			return err
 		}
-		w.settle(burst, acknowledged)
+		w.setOutcome(burst, acknowledged)
 		return nil
 	})
 }
@@ -97,22 +97,22 @@ func (w *writer) transactional(ctx context.Context) error {
 		return err
 	}
 	defer client.Close()
-	return w.bursts(ctx, false, func(burst []*event) error {
+	return w.sendBursts(ctx, false, func(burst []*event) error {
 		if err := client.BeginTransaction(); err != nil {
 			return err
 		}
 		if err := w.produce(ctx, client, burst); err != nil {
-			w.settle(burst, rejected) // never committed
+			w.setOutcome(burst, rejected) // never committed
 			return err
 		}
 		if w.random.IntN(4) == 0 {
-			w.settle(burst, rejected)
+			w.setOutcome(burst, rejected)
 			return client.EndTransaction(ctx, kgo.TryAbort)
 		}
 		if err := client.EndTransaction(ctx, kgo.TryCommit); err != nil {
 			return err
 		}
-		w.settle(burst, acknowledged)
+		w.setOutcome(burst, acknowledged)
 		return nil
 	})
 }
@@ -138,7 +138,7 @@ func (w *writer) produce(ctx context.Context, client *kgo.Client, burst []*event
 	return nil
 }
 
-func (w *writer) settle(burst []*event, result outcome) {
+func (w *writer) setOutcome(burst []*event, result outcome) {
 	w.model.update(func() {
 		for _, e := range burst {
 			e.outcome = result

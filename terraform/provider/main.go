@@ -1,4 +1,4 @@
-// The Terraform provider of Meridian: what is on the bus, as code.
+// Command terraform-provider-meridian is the Terraform provider for Meridian.
 package main
 
 import (
@@ -17,9 +17,10 @@ import (
 var version = "dev"
 
 func main() {
-	// Thousands of resources come as thousands of short calls on a small heap: collecting it each time it doubles would take a good part of a plan.
+	// Thousands of resources mean thousands of short calls on a small heap. With the default GC target, collection would take much of a
+	// plan's time.
 	runtime.SetGCPercent(400)
-	logOnlyWhatIsRead()
+	quietSDKLogs()
 	debug := flag.Bool("debug", false, "wait for a debugger, and print the settings that attach Terraform to this process")
 	flag.Parse()
 	options := providerserver.ServeOpts{Address: provider.Address, Debug: *debug}
@@ -28,8 +29,9 @@ func main() {
 	}
 }
 
-// logOnlyWhatIsRead spares Terraform a dozen lines for each call, which take it longer than the calls do, unless somebody wants its log.
-func logOnlyWhatIsRead() {
+// quietSDKLogs lowers the SDK's log level unless the user has enabled logging. The SDK writes a dozen lines per call, which take
+// Terraform longer to process than the call itself.
+func quietSDKLogs() {
 	if os.Getenv("TF_LOG") != "" || os.Getenv("TF_LOG_PROVIDER") != "" {
 		return
 	}

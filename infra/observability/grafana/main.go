@@ -17,26 +17,26 @@ import (
 	"github.com/grafana/grafana-foundation-sdk/go/timeseries"
 )
 
-// Grafana fills these in with its defaults.
-const leftOut = "required field is missing from input"
+// Missing fields are not errors, because Grafana fills them in with its defaults.
+const missingFieldMessage = "required field is missing from input"
 
-type strict interface {
+type strictUnmarshaler interface {
 	UnmarshalJSONStrict(text []byte) error
 }
 
-func decode(text []byte, into strict) error {
-	err := into.UnmarshalJSONStrict(text)
-	var found cog.BuildErrors
-	if !errors.As(err, &found) {
+func decode(text []byte, target strictUnmarshaler) error {
+	err := target.UnmarshalJSONStrict(text)
+	var buildErrors cog.BuildErrors
+	if !errors.As(err, &buildErrors) {
 		return err
 	}
-	var wrong []error
-	for _, one := range found {
-		if one.Message != leftOut {
-			wrong = append(wrong, one)
+	var problems []error
+	for _, item := range buildErrors {
+		if item.Message != missingFieldMessage {
+			problems = append(problems, item)
 		}
 	}
-	return errors.Join(wrong...)
+	return errors.Join(problems...)
 }
 
 func check(file string) error {
@@ -45,29 +45,29 @@ func check(file string) error {
 		return err
 	}
 	//lint:ignore SA1019 The dashboards are of this schema: Grafana 10 reads no newer one.
-	wrong := []error{decode(text, new(dashboard.Dashboard))}
-	// Once more: the strict way gives up a panel that leaves something out.
+	problems := []error{decode(text, new(dashboard.Dashboard))}
+	// Decode again leniently, because strict decoding drops a panel that omits a field.
 	//lint:ignore SA1019 As above.
-	var read dashboard.Dashboard
-	if err := json.Unmarshal(text, &read); err != nil {
-		return errors.Join(append(wrong, err)...)
+	var parsed dashboard.Dashboard
+	if err := json.Unmarshal(text, &parsed); err != nil {
+		return errors.Join(append(problems, err)...)
 	}
-	wrong = append(wrong, read.Validate())
-	for _, one := range read.Panels {
-		if one.Panel == nil {
+	problems = append(problems, parsed.Validate())
+	for _, item := range parsed.Panels {
+		if item.Panel == nil {
 			continue
 		}
-		// The schema of a query is its data source's, which a panel names for all of its queries.
-		for _, target := range one.Panel.Targets {
+		// A query's schema depends on its data source, which a panel sets for all of its queries.
+		for _, target := range item.Panel.Targets {
 			text, err := json.Marshal(target)
-			wrong = append(wrong, err, decode(text, new(prometheus.Dataquery)))
+			problems = append(problems, err, decode(text, new(prometheus.Dataquery)))
 		}
 	}
-	return errors.Join(wrong...)
+	return errors.Join(problems...)
 }
 
 func main() {
-	// The kinds of panels whose options it can check.
+	// Register the panel types whose options can be validated.
 	runtime := cog.NewRuntime()
 	runtime.RegisterPanelcfgVariant(stat.VariantConfig())
 	runtime.RegisterPanelcfgVariant(statetimeline.VariantConfig())

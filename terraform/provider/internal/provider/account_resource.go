@@ -1,3 +1,5 @@
+// The meridian_service_account resource.
+
 package provider
 
 import (
@@ -19,10 +21,10 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// servicePrefix is what a service account's principal begins with.
+// servicePrefix is the prefix of a service account's principal.
 const servicePrefix = "service:"
 
-type accountResource struct{ managed }
+type accountResource struct{ baseResource }
 
 type accountModel struct {
 	Name        types.String `tfsdk:"name"`
@@ -43,14 +45,14 @@ func (r *accountResource) Schema(_ context.Context, _ resource.SchemaRequest, re
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A service account: the identity of an application. Deleting it also deletes its API keys and grants. Import it by name.",
 		Attributes: map[string]schema.Attribute{
-			"name": schema.StringAttribute{Required: true, Validators: []validator.String{isName{"service account"}},
-				PlanModifiers: []planmodifier.String{replacedBecause("A service account cannot be renamed. " +
+			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"service account"}},
+				PlanModifiers: []planmodifier.String{replaceWithWarning("A service account cannot be renamed. " +
 					"Replacing it deletes the API keys and grants of the old account.")},
 				MarkdownDescription: "Name of the account, without the `service:` prefix. Changing it replaces the account."},
 			"description": schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(""),
 				Validators:          []validator.String{stringvalidator.LengthAtMost(256)},
 				MarkdownDescription: "Description of the account, at most 256 bytes."},
-			"home_tenant": schema.StringAttribute{Optional: true, Validators: []validator.String{isName{"tenant"}},
+			"home_tenant": schema.StringAttribute{Optional: true, Validators: []validator.String{nameValidator{"tenant"}},
 				MarkdownDescription: "Default tenant for the account's requests that name no tenant, such as all Kafka requests. " +
 					"It applies even if the account has grants in other tenants, and it gives no permissions."},
 			"principal": schema.StringAttribute{Computed: true,
@@ -65,11 +67,11 @@ func (r *accountResource) IdentitySchema(_ context.Context, _ resource.IdentityS
 	}}
 }
 
-// ModifyPlan tells the principal of an account that stays. Of one that is made, also in the place of another, it is not known before: so
-// whatever names it is given again, as the old account's keys and grants go with it.
+// ModifyPlan fills in the principal of an existing account. For a new or replaced account the principal stays unknown, so Terraform
+// recreates the keys and grants that refer to it. Those are deleted with the old account.
 func (r *accountResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var plan accountModel
-	if req.Plan.Raw.IsNull() || req.State.Raw.IsNull() || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || plan.Name.IsUnknown() {
+	if req.Plan.Raw.IsNull() || req.State.Raw.IsNull() || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || plan.Name.IsUnknown() {
 		return
 	}
 	resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, path.Root("principal"), servicePrefix+plan.Name.ValueString())...)
@@ -77,32 +79,32 @@ func (r *accountResource) ModifyPlan(ctx context.Context, req resource.ModifyPla
 
 func (r *accountResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan accountModel
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
 	name := plan.Name.ValueString()
-	// The call would take over one that somebody else made, with all that it may do.
-	there, err := r.accounts.get(ctx, servicePrefix+name)
-	if err == nil && there != nil {
+	// CreateServiceAccount would silently adopt an existing account, with all its permissions.
+	existing, err := r.accounts.get(ctx, servicePrefix+name)
+	if err == nil && existing != nil {
 		resp.Diagnostics.AddAttributeError(path.Root("name"), "The service account "+name+" already exists",
 			fmt.Sprintf("Its description is %q. If another application uses this account, choose a different name. %s",
-				there.GetDescription(), howToImport("meridian_service_account", name)))
+				existing.GetDescription(), howToImport("meridian_service_account", name)))
 		return
 	}
 	if err == nil {
 		err = r.save(ctx, &plan)
 	}
 	if err != nil {
-		report(&resp.Diagnostics, "The service account "+name+" was not created", err, blame{"BAD_NAME": path.Root("name")})
+		report(&resp.Diagnostics, "The service account "+name+" was not created", err, errorPaths{"BAD_NAME": path.Root("name")})
 		return
 	}
 	r.saveHome(ctx, &plan, types.StringNull(), &resp.Diagnostics)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, accountIdentity{plan.Name})...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// save creates the account, or gives it its description.
+// save creates the account or updates its description.
 func (r *accountResource) save(ctx context.Context, plan *accountModel) error {
 	plan.Principal = types.StringValue(servicePrefix + plan.Name.ValueString())
 	name, description := plan.Principal.ValueString(), plan.Description.ValueString()
@@ -113,7 +115,7 @@ func (r *accountResource) save(ctx context.Context, plan *accountModel) error {
 	return err
 }
 
-// saveHome sets or clears the home tenant. If that fails, the model gets the prior one back.
+// saveHome sets or clears the home tenant. On failure it restores the prior value in the plan.
 func (r *accountResource) saveHome(ctx context.Context, plan *accountModel, prior types.String, diags *diag.Diagnostics) {
 	if plan.HomeTenant.Equal(prior) {
 		return
@@ -129,14 +131,15 @@ func (r *accountResource) saveHome(ctx context.Context, plan *accountModel, prio
 		_, err = r.access.SetHomeTenant(ctx, &v1.SetHomeTenantRequest{HomeTenant: home})
 	}
 	if err != nil {
-		report(diags, "The home tenant of "+home.GetPrincipal()+" was not changed", err, blame{"TENANT_NOT_FOUND": path.Root("home_tenant")})
+		report(diags, "The home tenant of "+home.GetPrincipal()+" was not changed", err, errorPaths{"TENANT_NOT_FOUND": path.Root("home_tenant")})
 		plan.HomeTenant = prior
 		return
 	}
 	r.homes.put(home.GetPrincipal(), home)
 }
 
-// readHome reads the home tenant that an owner has set. An automatic one is not configuration. An older cluster leaves the model as it is.
+// readHome reads the explicitly set home tenant, and ignores an automatic one. It leaves the model unchanged if the cluster is too old
+// for home tenants.
 func (r *accountResource) readHome(ctx context.Context, model *accountModel) error {
 	if supported, err := r.supports(ctx, homeTenantLevel); !supported {
 		return err
@@ -151,15 +154,15 @@ func (r *accountResource) readHome(ctx context.Context, model *accountModel) err
 
 func (r *accountResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var state accountModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, accountIdentity{state.Name})...)
 	account, err := r.accounts.get(ctx, servicePrefix+state.Name.ValueString())
-	// A home tenant that is not configured stays as the cluster has it.
+	// The home tenant is refreshed only if it is configured or being imported.
 	if imported := state.Principal.IsNull(); err == nil && (imported || !state.HomeTenant.IsNull()) {
 		err = r.readHome(ctx, &state)
 	}
@@ -174,7 +177,7 @@ func (r *accountResource) Read(ctx context.Context, req resource.ReadRequest, re
 	read := accountOf(account)
 	read.HomeTenant = state.HomeTenant
 	resp.Diagnostics.Append(resp.State.Set(ctx, read)...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func accountOf(account *v1.ServiceAccount) *accountModel {
@@ -187,10 +190,10 @@ func accountOf(account *v1.ServiceAccount) *accountModel {
 
 func (r *accountResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var state, plan accountModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	if err := r.save(ctx, &plan); err != nil {
@@ -207,10 +210,10 @@ func (r *accountResource) Update(ctx context.Context, req resource.UpdateRequest
 
 func (r *accountResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state accountModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	name := servicePrefix + state.Name.ValueString()
@@ -218,7 +221,7 @@ func (r *accountResource) Delete(ctx context.Context, req resource.DeleteRequest
 		report(&resp.Diagnostics, "The service account "+state.Name.ValueString()+" was not deleted", err, nil)
 		return
 	}
-	r.accounts.drop(name)
+	r.accounts.remove(name)
 }
 
 func (r *accountResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {

@@ -1,3 +1,5 @@
+// A table-driven test that every attribute of every resource reaches the cluster.
+
 package provider
 
 import (
@@ -30,7 +32,7 @@ func always(value string) stages { return stages{value, value, value} }
 type attributeCase struct {
 	name            string
 	config, cluster stages
-	// The field of the cluster's answer, if it has another name.
+	// Name of the field in the cluster's response, if it differs from the attribute's.
 	field string
 	// The attribute exists only in Terraform, so the cluster is not checked.
 	local bool
@@ -39,8 +41,8 @@ type attributeCase struct {
 // resourceCase is one resource with all its configurable attributes.
 type resourceCase struct {
 	kind, label, importID, identifier string
-	// read asks the cluster, bypassing Terraform.
-	read       func(ctx context.Context, w *world) (map[string]any, error)
+	// read fetches the resource's fields from the cluster, bypassing Terraform.
+	read       func(ctx context.Context, c *clusterClient) (map[string]any, error)
 	attributes []attributeCase
 }
 
@@ -56,17 +58,17 @@ func fieldsOf(err error, messages ...proto.Message) (map[string]any, error) {
 	return fields, err
 }
 
-func rowOf[V proto.Message](table func(*world) *rows[V], key string) func(context.Context, *world) (map[string]any, error) {
-	return func(ctx context.Context, w *world) (map[string]any, error) {
-		row, err := table(w).get(ctx, key)
+func rowOf[V proto.Message](table func(*clusterClient) *listCache[V], key string) func(context.Context, *clusterClient) (map[string]any, error) {
+	return func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		row, err := table(c).get(ctx, key)
 		return fieldsOf(err, row)
 	}
 }
 
-func groupFields(name string) func(context.Context, *world) (map[string]any, error) {
-	return func(ctx context.Context, w *world) (map[string]any, error) {
-		answer, err := w.groups.GetGroup(ctx, &v1.GetGroupRequest{Stream: &v1.StreamRef{Tenant: "table", Stream: "orders"}, Group: name})
-		return fieldsOf(err, answer.GetGroup(), answer.GetGroup().GetStream(), answer.GetGroup().GetQueue())
+func groupFields(name string) func(context.Context, *clusterClient) (map[string]any, error) {
+	return func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		response, err := c.groups.GetGroup(ctx, &v1.GetGroupRequest{Stream: &v1.StreamRef{Tenant: "table", Stream: "orders"}, Group: name})
+		return fieldsOf(err, response.GetGroup(), response.GetGroup().GetStream(), response.GetGroup().GetQueue())
 	}
 }
 
@@ -81,7 +83,7 @@ func groupCases(name string, more ...attributeCase) []attributeCase {
 	}...)
 }
 
-// limitCase is a number that is unset once it is removed.
+// limitCase returns the case for a numeric attribute that has no default.
 func limitCase(name, first, second string) attributeCase {
 	return attributeCase{name: name, config: stages{first, second}, cluster: stages{first, second}}
 }
@@ -89,12 +91,12 @@ func limitCase(name, first, second string) attributeCase {
 var labelsCase = attributeCase{name: "labels", config: stages{`{ a = "1" }`, `{ b = "2" }`}, cluster: stages{"map[a:1]", "map[b:2]"}}
 
 var resourceCases = []resourceCase{
-	{kind: "tenant", importID: "table", read: rowOf(func(w *world) *rows[*v1.Tenant] { return w.tenants }, "table"), attributes: []attributeCase{
+	{kind: "tenant", importID: "table", read: rowOf(func(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }, "table"), attributes: []attributeCase{
 		{name: "name", config: always(`"table"`), cluster: always("table")},
 		{name: "destroy_dead_letters", config: stages{"false", "true"}, local: true},
 	}},
-	{kind: "stream", importID: "table/orders", read: func(ctx context.Context, w *world) (map[string]any, error) {
-		stream, err := w.streamNow(ctx, "table", "orders")
+	{kind: "stream", importID: "table/orders", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		stream, err := c.fetchStream(ctx, "table", "orders")
 		return fieldsOf(err, stream.GetName(), stream.GetSettings())
 	}, attributes: []attributeCase{
 		{name: "tenant", config: always("meridian_tenant.it.name"), cluster: always("table")},
@@ -117,28 +119,28 @@ var resourceCases = []resourceCase{
 		attributeCase{name: "ordered_by_key", config: stages{"false", "true"}, cluster: stages{"", "true"}},
 		attributeCase{name: "dead_letters", config: stages{`"orders.a.dead"`, `"orders.b.dead"`}, cluster: stages{"orders.a.dead", "orders.b.dead", "orders.mails.dead"}},
 	)},
-	{kind: "service_account", importID: "table", read: func(ctx context.Context, w *world) (map[string]any, error) {
-		account, err := w.accounts.get(ctx, "service:table")
-		home, homeErr := w.homes.get(ctx, "service:table")
+	{kind: "service_account", importID: "table", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		account, err := c.accounts.get(ctx, "service:table")
+		home, homeErr := c.homes.get(ctx, "service:table")
 		return fieldsOf(cmp.Or(err, homeErr), account, home)
 	}, attributes: []attributeCase{
 		{name: "name", config: always(`"table"`), cluster: always("service:table")},
 		{name: "description", config: stages{`"one"`, `"two"`}, cluster: stages{"one", "two"}},
 		{name: "home_tenant", field: "tenant", config: stages{"meridian_tenant.it.name", `"default"`}, cluster: stages{"table", "default"}},
 	}},
-	{kind: "grant", importID: "user:table consumer table/*", identifier: "principal", read: func(ctx context.Context, w *world) (map[string]any, error) {
-		grants, err := w.grants.all(ctx)
-		return onlyOf("user:table", grants, err)
+	{kind: "grant", importID: "user:table consumer table/*", identifier: "principal", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		grants, err := c.grants.all(ctx)
+		return onlyRowOf("user:table", grants, err)
 	}, attributes: []attributeCase{
 		{name: "principal", config: always(`"user:table"`), cluster: always("user:table")},
 		{name: "role", config: stages{`"viewer"`, `"consumer"`, `"consumer"`}, cluster: stages{"viewer", "consumer", "consumer"}},
 		{name: "resource", config: stages{`"${meridian_tenant.it.name}/*"`, `"${meridian_tenant.it.name}/*"`, `"${meridian_tenant.it.name}/a"`},
 			cluster: stages{"table/*", "table/*", "table/a"}},
 	}},
-	// TestAKeyReachesASecretStore changes the destination, and TestAProgramIsLetIn imports a key.
-	{kind: "api_key", read: func(ctx context.Context, w *world) (map[string]any, error) {
-		keys, err := w.keys.all(ctx)
-		fields, err := onlyOf("user:table-key", keys, err)
+	// TestAKeyReachesASecretStore changes the destination, and TestApplicationAccessLifecycle imports a key.
+	{kind: "api_key", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		keys, err := c.keys.all(ctx)
+		fields, err := onlyRowOf("user:table-key", keys, err)
 		if end, _ := strconv.ParseInt(fmt.Sprint(fields["expires_at_ms"]), 10, 64); end > 0 {
 			fields["expires_in"] = time.Until(time.UnixMilli(end)).Round(time.Hour)
 		}
@@ -150,21 +152,21 @@ var resourceCases = []resourceCase{
 		{name: "store_in_state", config: always("true"), local: true}, {name: "file", local: true}, {name: "command", local: true},
 	}},
 	// The import check needs an attribute that both quotas have, with different values.
-	{kind: "quota", importID: "tenant:table", identifier: "connections", read: rowOf(func(w *world) *rows[*v1.Quota] { return w.quotas }, "tenant:table"), attributes: []attributeCase{
+	{kind: "quota", importID: "tenant:table", identifier: "connections", read: rowOf(func(c *clusterClient) *listCache[*v1.Quota] { return c.quotas }, "tenant:table"), attributes: []attributeCase{
 		{name: "tenant", config: always("meridian_tenant.it.name"), cluster: always("table")},
 		limitCase("ingress_bytes_per_second", "1000", "2000"), limitCase("egress_bytes_per_second", "3000", "4000"), limitCase("requests_per_second", "500", "600"),
 		limitCase("connections", "70", "80"), limitCase("streams", "10", "20"), limitCase("partitions", "30", "40"),
 		limitCase("stored_bytes", "100000", "200000"), limitCase("mirrored_bytes", "300000", "400000"),
 	}},
-	{kind: "quota", label: "user", importID: "user:table", identifier: "connections", read: rowOf(func(w *world) *rows[*v1.Quota] { return w.quotas }, "user:table"), attributes: []attributeCase{
+	{kind: "quota", label: "user", importID: "user:table", identifier: "connections", read: rowOf(func(c *clusterClient) *listCache[*v1.Quota] { return c.quotas }, "user:table"), attributes: []attributeCase{
 		{name: "principal", config: always(`"user:table"`), cluster: always("user:table")}, limitCase("connections", "1", "0"),
 	}},
-	{kind: "rate_card", importID: "table", read: rowOf(func(w *world) *rows[*v1.RateCard] { return w.cards }, "table"), attributes: []attributeCase{
+	{kind: "rate_card", importID: "table", read: rowOf(func(c *clusterClient) *listCache[*v1.RateCard] { return c.rateCards }, "table"), attributes: []attributeCase{
 		{name: "name", config: always(`"table"`), cluster: always("table")},
-		{name: "text", config: stages{strconv.Quote(prices), strconv.Quote(prices + "# new\n"), strconv.Quote(prices)}, cluster: stages{prices, prices + "# new\n", prices}},
+		{name: "text", config: stages{strconv.Quote(freeRateCard), strconv.Quote(freeRateCard + "# new\n"), strconv.Quote(freeRateCard)}, cluster: stages{freeRateCard, freeRateCard + "# new\n", freeRateCard}},
 	}},
-	{kind: "organisation", importID: "table", read: func(ctx context.Context, w *world) (map[string]any, error) {
-		row, err := w.organisations.get(ctx, "table")
+	{kind: "organisation", importID: "table", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		row, err := c.organisations.get(ctx, "table")
 		// The catalog assigns these ids.
 		for _, tenant := range row.GetTenants() {
 			tenant.Id = 0
@@ -179,7 +181,7 @@ var resourceCases = []resourceCase{
 			cluster: stages{"[map[labels:map[a:1] name:table]]", "[map[name:table]]"}},
 		{name: "force_destroy", config: stages{"false", "true"}, local: true},
 	}},
-	{kind: "budget", importID: "table-other/web", read: rowOf(func(w *world) *rows[*v1.Budget] { return w.budgets }, "table-other/web"), attributes: []attributeCase{
+	{kind: "budget", importID: "table-other/web", read: rowOf(func(c *clusterClient) *listCache[*v1.Budget] { return c.budgets }, "table-other/web"), attributes: []attributeCase{
 		{name: "organisation", config: always("meridian_organisation.other.name"), cluster: always("table-other")},
 		{name: "name", config: always(`"web"`), cluster: always("web")}, labelsCase,
 		{name: "amount", config: stages{`"1.25"`, `"2.25"`, `"2.25"`}, cluster: stages{"1.25", "2.25", "2.25"}},
@@ -187,29 +189,29 @@ var resourceCases = []resourceCase{
 	}},
 }
 
-// onlyOf returns the fields of a principal's only row.
-func onlyOf[V interface {
+// onlyRowOf returns the fields of a principal's only row.
+func onlyRowOf[V interface {
 	proto.Message
 	GetPrincipal() string
 }](principal string, all map[string]V, err error) (map[string]any, error) {
-	var own []proto.Message
+	var matching []proto.Message
 	for _, row := range all {
 		if row.GetPrincipal() == principal {
-			own = append(own, row)
+			matching = append(matching, row)
 		}
 	}
-	if err == nil && len(own) != 1 {
-		err = fmt.Errorf("%s has %v", principal, own)
+	if err == nil && len(matching) != 1 {
+		err = fmt.Errorf("%s has %v", principal, matching)
 	}
-	return fieldsOf(err, own...)
+	return fieldsOf(err, matching...)
 }
 
 // inRegion is a provider block for one region, as regional groups need.
-func (w *testWorld) inRegion() string {
-	return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  region = \"us\"\n  timeout = \"2m\"\n}\n", w.cluster)
+func (c *testCluster) inRegion() string {
+	return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  region = \"us\"\n  timeout = \"2m\"\n}\n", c.cluster)
 }
 
-func tableConfig(w *testWorld, stage int) string {
+func tableConfig(c *testCluster, stage int) string {
 	config := &strings.Builder{}
 	fmt.Fprintf(config, `%s
 resource "meridian_rate_card" "other" {
@@ -221,10 +223,10 @@ resource "meridian_organisation" "other" {
   rate_card     = meridian_rate_card.other.name
   force_destroy = true
 }
-`, w.inRegion(), prices)
-	for _, one := range resourceCases {
-		fmt.Fprintf(config, "resource \"meridian_%s\" %q {\n", one.kind, cmp.Or(one.label, "it"))
-		for _, attribute := range one.attributes {
+`, c.inRegion(), freeRateCard)
+	for _, testCase := range resourceCases {
+		fmt.Fprintf(config, "resource \"meridian_%s\" %q {\n", testCase.kind, cmp.Or(testCase.label, "it"))
+		for _, attribute := range testCase.attributes {
 			if value := attribute.config[stage]; value != "" {
 				fmt.Fprintf(config, "  %s = %s\n", attribute.name, value)
 			}
@@ -238,25 +240,25 @@ resource "meridian_organisation" "other" {
 // Each step also fails if a second plan is not empty.
 func TestEveryAttributeReachesTheCluster(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	regional, err := meridian.Connect(t.Context(), meridian.Settings{Cluster: w.cluster, Region: "us"})
-	well(t)(regional, err)
+	c := sharedCluster(t)
+	regional, err := meridian.Connect(t.Context(), meridian.Settings{Cluster: c.cluster, Region: "us"})
+	mustSucceed(t)(regional, err)
 	defer regional.Close()
 	apply := func(stage int) resource.TestStep {
-		return resource.TestStep{Config: tableConfig(w, stage), Check: func(*terraform.State) error {
-			direct := newWorld(regional, time.Minute, regional.Tenant)
-			for _, one := range resourceCases {
-				fields, err := one.read(t.Context(), direct)
+		return resource.TestStep{Config: tableConfig(c, stage), Check: func(*terraform.State) error {
+			direct := newClusterClient(regional, time.Minute, regional.Tenant)
+			for _, testCase := range resourceCases {
+				fields, err := testCase.read(t.Context(), direct)
 				if err != nil {
-					return fmt.Errorf("%s: %w", one.address(), err)
+					return fmt.Errorf("%s: %w", testCase.address(), err)
 				}
-				for _, attribute := range one.attributes {
+				for _, attribute := range testCase.attributes {
 					actual := ""
 					if value, isSet := fields[cmp.Or(attribute.field, attribute.name)]; isSet {
 						actual = fmt.Sprint(value)
 					}
 					if !attribute.local && actual != attribute.cluster[stage] {
-						t.Errorf("stage %d: the cluster has %q for %s.%s, not %q", stage, actual, one.address(), attribute.name, attribute.cluster[stage])
+						t.Errorf("stage %d: the cluster has %q for %s.%s, not %q", stage, actual, testCase.address(), attribute.name, attribute.cluster[stage])
 					}
 				}
 			}
@@ -264,34 +266,34 @@ func TestEveryAttributeReachesTheCluster(t *testing.T) {
 		}}
 	}
 	steps := []resource.TestStep{apply(0), apply(1)}
-	for _, one := range resourceCases {
-		// An import leaves it at its default, and reads effective_deletion_protection.
+	for _, testCase := range resourceCases {
+		// An import leaves deletion_protection at its default, and reads effective_deletion_protection.
 		ignored := []string{"deletion_protection"}
-		for _, attribute := range one.attributes {
+		for _, attribute := range testCase.attributes {
 			if attribute.local {
 				ignored = append(ignored, attribute.name)
 			}
 		}
-		if one.importID != "" {
-			steps = append(steps, resource.TestStep{ResourceName: one.address(), ImportState: true, ImportStateId: one.importID, ImportStateVerify: true,
-				ImportStateVerifyIdentifierAttribute: cmp.Or(one.identifier, "name"), ImportStateVerifyIgnore: ignored})
+		if testCase.importID != "" {
+			steps = append(steps, resource.TestStep{ResourceName: testCase.address(), ImportState: true, ImportStateId: testCase.importID, ImportStateVerify: true,
+				ImportStateVerifyIdentifierAttribute: cmp.Or(testCase.identifier, "name"), ImportStateVerifyIgnore: ignored})
 		}
 	}
 	// The last step lets the test destroy everything.
 	steps = append(steps, apply(2), resource.TestStep{Config: strings.NewReplacer(
 		`"meridian_stream" "it" {`, "\"meridian_stream\" \"it\" {\n  deletion_protection = false",
 		`"meridian_tenant" "it" {`, "\"meridian_tenant\" \"it\" {\n  destroy_dead_letters = true",
-	).Replace(tableConfig(w, 2))})
+	).Replace(tableConfig(c, 2))})
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: steps})
 }
 
-func TestTheTableHasEveryAttribute(t *testing.T) {
+func TestResourceCasesCoverEveryAttribute(t *testing.T) {
 	for _, newResource := range New("")().Resources(t.Context()) {
 		var metadata framework.MetadataResponse
 		newResource().Metadata(t.Context(), framework.MetadataRequest{ProviderTypeName: "meridian"}, &metadata)
 		for name, attribute := range schemaOf(newResource()).Attributes {
-			isCovered := slices.ContainsFunc(resourceCases, func(one resourceCase) bool {
-				return "meridian_"+one.kind == metadata.TypeName && slices.ContainsFunc(one.attributes, func(row attributeCase) bool { return row.name == name })
+			isCovered := slices.ContainsFunc(resourceCases, func(testCase resourceCase) bool {
+				return "meridian_"+testCase.kind == metadata.TypeName && slices.ContainsFunc(testCase.attributes, func(row attributeCase) bool { return row.name == name })
 			})
 			if !isCovered && (attribute.IsOptional() || attribute.IsRequired()) {
 				t.Errorf("add %s.%s to resourceCases", metadata.TypeName, name)

@@ -1,3 +1,5 @@
+// The meridian_budget resource.
+
 package provider
 
 import (
@@ -20,10 +22,10 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// goodAmount is a decimal number with a digit that is not 0.
-var goodAmount = regexp.MustCompile(`^\s*\+?(0*[1-9][0-9]*\.?[0-9]*|0*\.0*[1-9][0-9]*)([eE][+-]?[0-9]{1,2})?\s*$`)
+// amountPattern matches a positive decimal number.
+var amountPattern = regexp.MustCompile(`^\s*\+?(0*[1-9][0-9]*\.?[0-9]*|0*\.0*[1-9][0-9]*)([eE][+-]?[0-9]{1,2})?\s*$`)
 
-type budgetResource = termResource[budgetModel, v1.Budget, *budgetModel]
+type budgetResource = billingResource[budgetModel, v1.Budget, *budgetModel]
 
 type budgetModel struct {
 	Organisation types.String      `tfsdk:"organisation"`
@@ -33,23 +35,23 @@ type budgetModel struct {
 	Thresholds   []uint32          `tfsdk:"thresholds"`
 }
 
-func (*budgetModel) kind() termKind {
-	return termKind{name: "budget", identity: []string{"organisation", "name"}, importedAs: "by the ID `ORGANISATION/NAME`",
-		blame: blame{meridian.ReasonBillingNotFound: path.Root("organisation")}}
+func (*budgetModel) kind() billingKind {
+	return billingKind{name: "budget", identity: []string{"organisation", "name"}, importedAs: "by the ID `ORGANISATION/NAME`",
+		errorPaths: errorPaths{meridian.ReasonBillingNotFound: path.Root("organisation")}}
 }
 
 func (*budgetModel) schema() schema.Schema {
-	replaced := []planmodifier.String{replacedBecause("The organisation and the name of a budget cannot be changed. " +
+	replaced := []planmodifier.String{replaceWithWarning("The organisation and the name of a budget cannot be changed. " +
 		"Replacing the budget loses no data, because spending is recorded for the organisation.")}
 	return schema.Schema{
 		MarkdownDescription: "A monthly budget for an organisation. A budget raises alerts, but does not limit usage.",
 		Attributes: map[string]schema.Attribute{
-			"organisation": schema.StringAttribute{Required: true, Validators: []validator.String{isName{"organisation"}}, PlanModifiers: replaced,
+			"organisation": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"organisation"}}, PlanModifiers: replaced,
 				MarkdownDescription: "Organisation that owns the budget."},
-			"name": schema.StringAttribute{Required: true, Validators: []validator.String{isName{"budget"}}, PlanModifiers: replaced,
+			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"budget"}}, PlanModifiers: replaced,
 				MarkdownDescription: "Name of the budget, unique within the organisation."},
-			"amount": schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{keptIf(sameAmount)},
-				Validators: []validator.String{isLike{goodAmount, "Invalid amount", "Use a number greater than 0 without a currency, such as 1500 or " +
+			"amount": schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{keepIfEquivalent(sameAmount)},
+				Validators: []validator.String{patternValidator{amountPattern, "Invalid amount", "Use a number greater than 0 without a currency, such as 1500 or " +
 					"\"99.50\"."}},
 				MarkdownDescription: "Monthly amount: a decimal number greater than 0, in the currency of the organisation's rate card."},
 			"labels": labelsAttribute("Count only the cost of tenants that have all of these labels. By default, the budget covers the whole organisation."),
@@ -60,9 +62,9 @@ func (*budgetModel) schema() schema.Schema {
 	}
 }
 
-// sameAmount compares exactly, and 100 is 100.00.
+// sameAmount compares two amounts as exact decimals, so 100 equals 100.00.
 func sameAmount(one, other string) bool {
-	if !goodAmount.MatchString(one) || !goodAmount.MatchString(other) {
+	if !amountPattern.MatchString(one) || !amountPattern.MatchString(other) {
 		return one == other
 	}
 	left, _ := new(big.Rat).SetString(strings.TrimSpace(one))
@@ -70,8 +72,8 @@ func sameAmount(one, other string) bool {
 	return left != nil && right != nil && left.Cmp(right) == 0
 }
 
-// warnsAt is the thresholds that hold, rising.
-func warnsAt(thresholds []uint32) []uint32 {
+// effectiveThresholds returns the thresholds in ascending order, or the defaults if there are none.
+func effectiveThresholds(thresholds []uint32) []uint32 {
 	if len(thresholds) == 0 {
 		return []uint32{80, 100}
 	}
@@ -82,50 +84,50 @@ func budgetKey(budget *v1.Budget) string { return budget.GetOrganisation() + "/"
 
 func (m *budgetModel) key() string { return m.Organisation.ValueString() + "/" + m.Name.ValueString() }
 
-func (m *budgetModel) named(key string) bool {
+func (m *budgetModel) parseKey(key string) bool {
 	organisation, name, _ := strings.Cut(key, "/")
 	m.Organisation, m.Name = types.StringValue(organisation), types.StringValue(name)
-	return goodName.MatchString(organisation) && goodName.MatchString(name)
+	return namePattern.MatchString(organisation) && namePattern.MatchString(name)
 }
 
-func (*budgetModel) all(w *world) *rows[*v1.Budget] { return w.budgets }
+func (*budgetModel) cache(c *clusterClient) *listCache[*v1.Budget] { return c.budgets }
 
-// mayMiss lets owners be: who sees an organisation sees all its budgets.
-func (m *budgetModel) mayMiss(ctx context.Context, w *world) error {
-	if seen, err := w.organisations.get(ctx, m.Organisation.ValueString()); seen != nil || err != nil {
+// checkVisible also accepts the organisation's owners: a principal that can see an organisation can see all its budgets.
+func (m *budgetModel) checkVisible(ctx context.Context, c *clusterClient) error {
+	if organisation, err := c.organisations.get(ctx, m.Organisation.ValueString()); organisation != nil || err != nil {
 		return err
 	}
-	return w.mayBill(ctx)
+	return c.checkBillingAccess(ctx)
 }
 
-func (m *budgetModel) now(ctx context.Context, w *world) (*v1.Budget, error) {
-	return w.budgetsOf(m.Organisation.ValueString()).get(ctx, m.key())
+func (m *budgetModel) fetch(ctx context.Context, c *clusterClient) (*v1.Budget, error) {
+	return c.budgetsOf(m.Organisation.ValueString()).get(ctx, m.key())
 }
 
-func (m *budgetModel) show(row *v1.Budget) {
-	// Of one that is imported, thresholds are as they were given: `meridian export` writes those.
-	if m.Amount.IsNull() || !slices.Equal(warnsAt(m.Thresholds), warnsAt(row.GetThresholds())) {
+func (m *budgetModel) setFrom(row *v1.Budget) {
+	// An import copies the thresholds exactly as stored, to match the output of `meridian export`.
+	if m.Amount.IsNull() || !slices.Equal(effectiveThresholds(m.Thresholds), effectiveThresholds(row.GetThresholds())) {
 		m.Thresholds = row.GetThresholds()
 	}
 	if !sameAmount(m.Amount.ValueString(), row.GetAmount()) {
 		m.Amount = types.StringValue(row.GetAmount())
 	}
-	m.Organisation, m.Name, m.Labels = types.StringValue(row.GetOrganisation()), types.StringValue(row.GetName()), shownLabels(m.Labels, row.GetLabels())
+	m.Organisation, m.Name, m.Labels = types.StringValue(row.GetOrganisation()), types.StringValue(row.GetName()), refreshedLabels(m.Labels, row.GetLabels())
 }
 
-func (m *budgetModel) put(ctx context.Context, w *world, before *budgetModel, now *v1.Budget) error {
-	if before != nil && !isAsOneOf(now, before, m) {
-		return errOvertaken
+func (m *budgetModel) put(ctx context.Context, c *clusterClient, before *budgetModel, current *v1.Budget) error {
+	if before != nil && !matchesAny(current, before, m) {
+		return errStalePlan
 	}
-	// What only a newer cluster knows stays.
+	// Merging preserves fields that only a newer cluster knows.
 	row := &v1.Budget{Organisation: m.Organisation.ValueString(), Name: m.Name.ValueString()}
-	proto.Merge(row, now)
+	proto.Merge(row, current)
 	row.Amount, row.Labels, row.Thresholds = m.Amount.ValueString(), m.Labels, slices.Sorted(slices.Values(m.Thresholds))
-	_, err := w.billing.PutBudget(ctx, &v1.PutBudgetRequest{Budget: row})
+	_, err := c.billing.PutBudget(ctx, &v1.PutBudgetRequest{Budget: row})
 	return err
 }
 
-func (m *budgetModel) remove(ctx context.Context, w *world) error {
-	_, err := w.billing.DeleteBudget(ctx, &v1.DeleteBudgetRequest{Organisation: m.Organisation.ValueString(), Name: m.Name.ValueString()})
+func (m *budgetModel) remove(ctx context.Context, c *clusterClient) error {
+	_, err := c.billing.DeleteBudget(ctx, &v1.DeleteBudgetRequest{Organisation: m.Organisation.ValueString(), Name: m.Name.ValueString()})
 	return err
 }

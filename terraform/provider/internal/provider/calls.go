@@ -1,3 +1,5 @@
+// gRPC wrappers that explain errors caused by an older cluster or by a catalog without a majority.
+
 package provider
 
 import (
@@ -18,136 +20,136 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// electing is how long a catalog without a leader is waited for while most of its nodes are silent. Other nodes that the client knows are
-// asked meanwhile: one of them may be with the majority.
-const electing = 8 * time.Second
+// electionTimeout is how long a call waits for a catalog leader while most voters are unreachable. Meanwhile the client tries its other
+// nodes, because one of them may be with the majority.
+const electionTimeout = 8 * time.Second
 
-// asking is one call over all tries of the client.
-type asking struct {
+// callState is shared by all retries of one call.
+type callState struct {
 	method string
 
 	mu sync.Mutex
-	// Since when nodes say that the catalog has no leader.
-	since time.Time
+	// Time of the first response that reported a catalog without a leader.
+	leaderlessSince time.Time
 }
 
-type askingKey struct{}
+type callStateKey struct{}
 
-// withoutLeader notes one more such answer, and says how long after the first it came.
-func (a *asking) withoutLeader() time.Duration {
+// recordLeaderless records a response that reported no leader, and returns the time since the first one.
+func (a *callState) recordLeaderless() time.Duration {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.since.IsZero() {
-		a.since = time.Now()
+	if a.leaderlessSince.IsZero() {
+		a.leaderlessSince = time.Now()
 	}
-	return time.Since(a.since)
+	return time.Since(a.leaderlessSince)
 }
 
-// explained is a cluster whose refusals say what somebody with a configuration can do about them.
-type explained struct {
+// versionedConn turns the error for an unimplemented method into advice on what to upgrade.
+type versionedConn struct {
 	grpc.ClientConnInterface
-	// The provider's.
+	// Version of the provider.
 	version string
 }
 
-func (e explained) Invoke(ctx context.Context, method string, args, reply any, options ...grpc.CallOption) error {
-	ctx = context.WithValue(ctx, askingKey{}, &asking{method: method})
+func (e versionedConn) Invoke(ctx context.Context, method string, args, reply any, options ...grpc.CallOption) error {
+	ctx = context.WithValue(ctx, callStateKey{}, &callState{method: method})
 	err := e.ClientConnInterface.Invoke(ctx, method, args, reply, options...)
-	if status.Code(err) == codes.Unimplemented && is(err, meridian.ReasonForeign) {
-		return e.tooOld(ctx, method, err)
+	if status.Code(err) == codes.Unimplemented && hasReason(err, meridian.ReasonForeign) {
+		return e.tooOldError(ctx, method, err)
 	}
 	return err
 }
 
-// elsewhere adds to an error that no node answered what helps if a region is down.
-func elsewhere(err error) error {
-	var silence *meridian.Error
-	if !errors.As(err, &silence) || silence.Reason != meridian.ReasonUnreachable {
+// withFailoverAdvice adds advice for a region outage to an UNREACHABLE error.
+func withFailoverAdvice(err error) error {
+	var clientErr *meridian.Error
+	if !errors.As(err, &clientErr) || clientErr.Reason != meridian.ReasonUnreachable {
 		return err
 	}
-	more := *silence
-	more.Advice += " If the node's region is down, add a node from another region to the endpoints."
-	return &more
+	extended := *clientErr
+	extended.Advice += " If the node's region is down, add a node from another region to the endpoints."
+	return &extended
 }
 
-// tooOld says which of the two is to be upgraded, where the cluster lacks a call.
-func (e explained) tooOld(ctx context.Context, method string, err error) error {
+// tooOldError returns an error that names the versions of the cluster and the provider, for a method that the cluster lacks.
+func (e versionedConn) tooOldError(ctx context.Context, method string, err error) error {
 	cluster := v1.NewClusterServiceClient(e.ClientConnInterface)
-	runs := "an older version"
-	if node, why := cluster.GetNode(ctx, &v1.GetNodeRequest{}); why == nil && node.GetUsage().GetVersion() != "" {
-		runs = "version " + node.GetUsage().GetVersion()
-	} else if status.Code(why) == codes.Unimplemented {
-		if _, why := cluster.GetTopology(ctx, &v1.GetTopologyRequest{}); why != nil {
-			// It is no node of Meridian at all.
+	clusterVersion := "an older version"
+	if node, otherErr := cluster.GetNode(ctx, &v1.GetNodeRequest{}); otherErr == nil && node.GetUsage().GetVersion() != "" {
+		clusterVersion = "version " + node.GetUsage().GetVersion()
+	} else if status.Code(otherErr) == codes.Unimplemented {
+		if _, otherErr := cluster.GetTopology(ctx, &v1.GetTopologyRequest{}); otherErr != nil {
+			// The server is not a Meridian node.
 			return err
 		}
-		runs = "version 0.1.0"
+		clusterVersion = "version 0.1.0"
 	}
 	_, call, _ := strings.Cut(strings.TrimPrefix(method, "/meridian.v1."), "/")
 	return &meridian.Error{
 		Reason:  meridian.ReasonVersionUnsupported,
-		Message: fmt.Sprintf("the cluster runs %s, which does not support %s; the provider is version %s", runs, call, e.version),
+		Message: fmt.Sprintf("the cluster runs %s, which does not support %s; the provider is version %s", clusterVersion, call, e.version),
 		Advice:  "Upgrade the cluster's nodes, or use the provider version that matches the cluster.",
 		Code:    codes.FailedPrecondition,
 	}
 }
 
-// giveUpInTime ends the tries that nothing can come of, as when most regions are down.
-func giveUpInTime(ctx context.Context, method string, request, answer any, to *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
-	err := invoke(ctx, method, request, answer, to, options...)
-	// The client asks questions of its own meanwhile.
-	own, are := ctx.Value(askingKey{}).(*asking)
-	if !are || own.method != method || !isLeaderless(err) || own.withoutLeader() < electing {
+// failWithoutQuorum is an interceptor that stops the retries of a call if the catalog has lost its majority.
+func failWithoutQuorum(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	err := invoke(ctx, method, request, reply, conn, options...)
+	// The method is compared because the client makes calls of its own with the same context.
+	call, ok := ctx.Value(callStateKey{}).(*callState)
+	if !ok || call.method != method || !isLeaderless(err) || call.recordLeaderless() < electionTimeout {
 		return err
 	}
-	asked, cancel := context.WithTimeout(ctx, 2*time.Second)
+	probeCtx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	world, why := v1.NewClusterServiceClient(to).GetWorld(asked, &v1.GetWorldRequest{})
-	if why != nil {
+	overview, otherErr := v1.NewClusterServiceClient(conn).GetWorld(probeCtx, &v1.GetWorldRequest{})
+	if otherErr != nil {
 		return err
 	}
-	if lacking := whatTheCatalogLacks(world); lacking != "" {
-		return hopeless(lacking, err)
+	if problem := describeQuorumLoss(overview); problem != "" {
+		return nonRetryable(problem, err)
 	}
 	return err
 }
 
 func isLeaderless(err error) bool {
 	return slices.ContainsFunc(status.Convert(err).Details(), func(detail any) bool {
-		info, is := detail.(*errdetails.ErrorInfo)
-		return is && info.GetReason() == meridian.ReasonCatalogUnavailable
+		info, ok := detail.(*errdetails.ErrorInfo)
+		return ok && info.GetReason() == meridian.ReasonCatalogUnavailable
 	})
 }
 
-// hopeless is the same refusal as one that waiting does not heal.
-func hopeless(lacking string, err error) error {
-	final := status.New(codes.FailedPrecondition, lacking+". The node responded: "+status.Convert(err).Message())
-	detailed, why := final.WithDetails(&errdetails.ErrorInfo{Reason: meridian.ReasonCatalogUnavailable, Domain: "meridian"})
-	if why != nil {
+// nonRetryable converts a CATALOG_UNAVAILABLE error into one that the client does not retry.
+func nonRetryable(problem string, err error) error {
+	final := status.New(codes.FailedPrecondition, problem+". The node responded: "+status.Convert(err).Message())
+	detailed, otherErr := final.WithDetails(&errdetails.ErrorInfo{Reason: meridian.ReasonCatalogUnavailable, Domain: "meridian"})
+	if otherErr != nil {
 		return err
 	}
 	return detailed.Err()
 }
 
-// whatTheCatalogLacks names the regions that are silent, if the catalog has no majority without their nodes.
-func whatTheCatalogLacks(world *v1.GetWorldResponse) string {
-	voters, silent, regions := len(world.GetCatalogVoters()), 0, []string{}
-	for _, region := range world.GetRegions() {
+// describeQuorumLoss names the regions with unreachable voters, or returns "" if the catalog has a majority.
+func describeQuorumLoss(overview *v1.GetWorldResponse) string {
+	voters, unreachable, regions := len(overview.GetCatalogVoters()), 0, []string{}
+	for _, region := range overview.GetRegions() {
 		missing := 0
 		for _, row := range region.GetNodes() {
 			node := row.GetNode()
-			isSilent := region.GetUnreachable() != "" || node.Live != nil && !node.GetLive()
-			if isSilent && slices.Contains(world.GetCatalogVoters(), node.GetId()) {
+			isUnreachable := region.GetUnreachable() != "" || node.Live != nil && !node.GetLive()
+			if isUnreachable && slices.Contains(overview.GetCatalogVoters(), node.GetId()) {
 				missing++
 			}
 		}
-		if silent += missing; missing > 0 {
+		if unreachable += missing; missing > 0 {
 			regions = append(regions, region.GetName())
 		}
 	}
-	if silent == 0 || 2*(voters-silent) > voters {
+	if unreachable == 0 || 2*(voters-unreachable) > voters {
 		return ""
 	}
 	return fmt.Sprintf("%d of the %d catalog voters are unreachable (regions: %s). Changes need a majority of the voters, so start the nodes in those regions",
-		silent, voters, strings.Join(regions, ", "))
+		unreachable, voters, strings.Join(regions, ", "))
 }

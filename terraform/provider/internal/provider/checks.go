@@ -1,3 +1,5 @@
+// Validators and plan modifiers shared by the resources.
+
 package provider
 
 import (
@@ -14,68 +16,68 @@ import (
 )
 
 var (
-	goodName     = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._-]{0,248}$`)
-	goodDuration = regexp.MustCompile(`^([0-9]{1,6})(s|m|h|d)$`)
-	goodResource = regexp.MustCompile(`^(cluster|[A-Za-z0-9_][A-Za-z0-9._-]*/([A-Za-z0-9_][A-Za-z0-9._-]*(@[A-Za-z0-9_][A-Za-z0-9._-]*)?|([A-Za-z0-9_][A-Za-z0-9._-]*)?\*))$`)
-	goodCaller   = regexp.MustCompile(`^(user|service):[^\s:]+$`)
+	namePattern      = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._-]{0,248}$`)
+	durationPattern  = regexp.MustCompile(`^([0-9]{1,6})(s|m|h|d)$`)
+	resourcePattern  = regexp.MustCompile(`^(cluster|[A-Za-z0-9_][A-Za-z0-9._-]*/([A-Za-z0-9_][A-Za-z0-9._-]*(@[A-Za-z0-9_][A-Za-z0-9._-]*)?|([A-Za-z0-9_][A-Za-z0-9._-]*)?\*))$`)
+	principalPattern = regexp.MustCompile(`^(user|service):[^\s:]+$`)
 )
 
-var isPrincipal = isLike{goodCaller, "Invalid principal", "Use service:NAME or user:NAME@example.com."}
+var principalValidator = patternValidator{principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com."}
 
-// isName checks names of tenants, streams, service accounts and the like as the cluster does, before anything is applied.
-type isName struct{ of string }
+// nameValidator checks the name of a tenant, stream or other resource at plan time, by the cluster's rules.
+type nameValidator struct{ kind string }
 
-func (isName) Description(context.Context) string {
+func (nameValidator) Description(context.Context) string {
 	return "letters, digits, `.`, `_` and `-`, not starting with `.` or `-`"
 }
-func (n isName) MarkdownDescription(ctx context.Context) string { return n.Description(ctx) }
+func (n nameValidator) MarkdownDescription(ctx context.Context) string { return n.Description(ctx) }
 
-func (n isName) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+func (n nameValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
 	name := req.ConfigValue.ValueString()
-	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() || goodName.MatchString(name) {
+	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() || namePattern.MatchString(name) {
 		return
 	}
 	advice := ""
-	if tenant, stream, apart := strings.Cut(name, "/"); apart && n.of == "stream" {
+	if tenant, stream, found := strings.Cut(name, "/"); found && n.kind == "stream" {
 		advice = fmt.Sprintf("\n\nTo refer to stream %s in tenant %s, set the tenant separately: tenant = %q.", stream, tenant, tenant)
 	}
-	if rest, typed := strings.CutPrefix(name, "service:"); typed && n.of == "service account" {
+	if rest, hasPrefix := strings.CutPrefix(name, "service:"); hasPrefix && n.kind == "service account" {
 		advice = fmt.Sprintf("\n\nOmit the \"service:\" prefix: name = %q.", rest)
 	}
 	article := "a "
-	if n.of == "organisation" {
+	if n.kind == "organisation" {
 		article = "an "
 	}
-	resp.Diagnostics.AddAttributeError(req.Path, "Invalid name for "+article+n.of,
+	resp.Diagnostics.AddAttributeError(req.Path, "Invalid name for "+article+n.kind,
 		fmt.Sprintf("%q is not a valid name. "+
 			"A name has 1 to 249 characters from a-z, A-Z, 0-9, \".\", \"_\" and \"-\", and must not start with \".\" or \"-\".%s", name, advice))
 }
 
-// isLike checks text by a pattern, and says what is wrong with it.
-type isLike struct {
+// patternValidator checks a string against a regular expression, and gives advice if it does not match.
+type patternValidator struct {
 	pattern *regexp.Regexp
 	summary string
 	advice  string
 }
 
-func (l isLike) Description(context.Context) string             { return l.advice }
-func (l isLike) MarkdownDescription(ctx context.Context) string { return l.advice }
+func (v patternValidator) Description(context.Context) string             { return v.advice }
+func (v patternValidator) MarkdownDescription(ctx context.Context) string { return v.advice }
 
-func (l isLike) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	if !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() && !l.pattern.MatchString(req.ConfigValue.ValueString()) {
-		resp.Diagnostics.AddAttributeError(req.Path, l.summary, fmt.Sprintf("%q is not valid. %s", req.ConfigValue.ValueString(), l.advice))
+func (v patternValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+	if !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() && !v.pattern.MatchString(req.ConfigValue.ValueString()) {
+		resp.Diagnostics.AddAttributeError(req.Path, v.summary, fmt.Sprintf("%q is not valid. %s", req.ConfigValue.ValueString(), v.advice))
 	}
 }
 
-// isDuration checks what parseDuration reads.
-type isDuration struct{}
+// durationValidator accepts the strings that parseDuration accepts.
+type durationValidator struct{}
 
-func (isDuration) Description(context.Context) string {
+func (durationValidator) Description(context.Context) string {
 	return "a number followed by s, m, h or d, such as `90d`"
 }
-func (d isDuration) MarkdownDescription(ctx context.Context) string { return d.Description(ctx) }
+func (d durationValidator) MarkdownDescription(ctx context.Context) string { return d.Description(ctx) }
 
-func (isDuration) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+func (durationValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
 	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() {
 		return
 	}
@@ -84,9 +86,9 @@ func (isDuration) ValidateString(_ context.Context, req validator.StringRequest,
 	}
 }
 
-// parseDuration reads lengths of time as the command `meridian` does: 30s, 15m, 12h, 90d.
+// parseDuration parses a duration in the CLI's format: 30s, 15m, 12h, 90d.
 func parseDuration(text string) (time.Duration, error) {
-	parts := goodDuration.FindStringSubmatch(text)
+	parts := durationPattern.FindStringSubmatch(text)
 	if parts == nil || strings.Trim(parts[1], "0") == "" {
 		return 0, fmt.Errorf("invalid duration %q: expected a number greater than 0 followed by s, m, h or d, such as 90d", text)
 	}
@@ -95,15 +97,15 @@ func parseDuration(text string) (time.Duration, error) {
 	return time.Duration(number) * unit, err
 }
 
-// replacedBecause replaces a resource where an attribute of it changes, and has the plan say why.
-func replacedBecause(why string) planmodifier.String {
+// replaceWithWarning replaces a resource if the attribute changes, and shows the reason in the plan.
+func replaceWithWarning(reason string) planmodifier.String {
 	decide := func(_ context.Context, req planmodifier.StringRequest, resp *stringplanmodifier.RequiresReplaceIfFuncResponse) {
-		// What was imported does not know all of its attributes: to learn one is no change.
+		// An import leaves some attributes null. Setting one for the first time is not a change.
 		if req.StateValue.IsNull() {
 			return
 		}
 		resp.RequiresReplace = true
-		resp.Diagnostics.AddAttributeWarning(req.Path, "This change replaces the resource", why)
+		resp.Diagnostics.AddAttributeWarning(req.Path, "This change replaces the resource", reason)
 	}
-	return stringplanmodifier.RequiresReplaceIf(decide, why, why)
+	return stringplanmodifier.RequiresReplaceIf(decide, reason, reason)
 }

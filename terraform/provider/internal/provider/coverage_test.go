@@ -1,3 +1,5 @@
+// Checks that the provider covers every API method and setting.
+
 package provider
 
 import (
@@ -14,64 +16,64 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// leftOut is what the API can do, and no resource or data source does, on purpose.
-var leftOut = map[string]string{
-	"AccessService.WhoAmI":            "The client asks it when it connects.",
-	"StreamService.ListDeletions":     "What regions took for a deleted stream is looked into by people: `meridian stream list --deleted`.",
-	"StreamService.SettleDeletion":    "Whether such events are given up is decided once, by people.",
-	"StreamService.TrimStream":        "What is dropped once does not come back, and is no state to keep: `meridian stream trim`.",
-	"GroupService.Heartbeat":          "A member says it: the clients do.",
-	"GroupService.Commit":             "A member says it: the clients do.",
-	"GroupService.ListGroups":         "Most groups are made by their members, and are nobody's to configure: `meridian group list`.",
-	"GroupService.ResetGroup":         "A step that is taken once: `meridian group reset`.",
-	"QueueService.Receive":            "A worker says it: the clients do.",
-	"QueueService.Settle":             "A worker says it: the clients do.",
-	"QueueService.GetQueuedEvent":     "It changes by the second: `meridian queue why`.",
-	"QueueService.Redrive":            "A step that is taken once: `meridian queue redrive`.",
-	"ClusterService.GetRetention":     "It changes by the second: `meridian stream explain`.",
-	"ClusterService.ListGaps":         "What a region missed is a fact, not a thing: `meridian gap list`.",
-	"ClusterService.SkipTransactions": "A step that is taken once: `meridian transaction skip`.",
-	"ClusterService.GetLag":           "It changes by the second: see docs/operate/monitoring.md.",
-	"ClusterService.ListLanes":        "It changes by the second.",
-	"ClusterService.DigestLane":       "A proof, not a thing: `meridian verify`.",
-	"ClusterService.DigestLanes":      "A proof, not a thing: `meridian verify`.",
+// exclusions lists the API methods and fields that the provider deliberately does not cover, each with the reason.
+var exclusions = map[string]string{
+	"AccessService.WhoAmI":            "The client calls it when it connects.",
+	"StreamService.ListDeletions":     "An operator inspects the events of deleted streams: `meridian stream list --deleted`.",
+	"StreamService.SettleDeletion":    "A one-time decision of an operator.",
+	"StreamService.TrimStream":        "A one-time, irreversible action: `meridian stream trim`.",
+	"GroupService.Heartbeat":          "Called by group members.",
+	"GroupService.Commit":             "Called by group members.",
+	"GroupService.ListGroups":         "Most groups are created by their members, and need no configuration: `meridian group list`.",
+	"GroupService.ResetGroup":         "A one-time action: `meridian group reset`.",
+	"QueueService.Receive":            "Called by queue workers.",
+	"QueueService.Settle":             "Called by queue workers.",
+	"QueueService.GetQueuedEvent":     "Live data: `meridian queue why`.",
+	"QueueService.Redrive":            "A one-time action: `meridian queue redrive`.",
+	"ClusterService.GetRetention":     "Live data: `meridian stream explain`.",
+	"ClusterService.ListGaps":         "Read-only history: `meridian gap list`.",
+	"ClusterService.SkipTransactions": "A one-time action: `meridian transaction skip`.",
+	"ClusterService.GetLag":           "Live data: see docs/operate/monitoring.md.",
+	"ClusterService.ListLanes":        "Live data.",
+	"ClusterService.DigestLane":       "A verification: `meridian verify`.",
+	"ClusterService.DigestLanes":      "A verification: `meridian verify`.",
 	"ClusterService.ListShards":       "Nodes place shards by themselves.",
 	"ClusterService.MoveShard":        "Nodes place shards by themselves.",
 	"ClusterService.AddNode":          "A node is admitted by its own machine, with its disk: `meridian node add`.",
-	"ClusterService.DrainNode":        "A step on a node's way out, not a thing that lasts: `meridian node drain`.",
+	"ClusterService.DrainNode":        "A one-time action: `meridian node drain`.",
 	"ClusterService.RemoveNode":       "It cannot be undone: `meridian node remove`.",
-	"ClusterService.SetReplication":   "It is of the region that answers, and follows its nodes: `meridian region replication`.",
-	"ClusterService.RestoreRegion":    "Who restores a region decides what is lost: `meridian region restore`.",
+	"ClusterService.SetReplication":   "It applies to the connected region, and depends on that region's nodes: `meridian region replication`.",
+	"ClusterService.RestoreRegion":    "An operator must accept the data loss: `meridian region restore`.",
 
 	"BillingService.StartMetering":     "The first organisation does it, and it cannot be undone. For another window: `meridian billing start`.",
 	"BillingService.GetMetering":       "It changes with each window: `meridian billing status`.",
-	"BillingService.GetUsage":          "It changes by the second: `meridian usage`.",
-	"BillingService.GetCost":           "It changes by the second: `meridian cost`.",
-	"BillingService.GetInvoice":        "An invoice is a fact, not a thing to keep so: `meridian invoice show`.",
-	"BillingService.ListInvoices":      "Facts: `meridian invoice list`.",
+	"BillingService.GetUsage":          "Live data: `meridian usage`.",
+	"BillingService.GetCost":           "Live data: `meridian cost`.",
+	"BillingService.GetInvoice":        "Read-only history: `meridian invoice show`.",
+	"BillingService.ListInvoices":      "Read-only history: `meridian invoice list`.",
 	"BillingService.SealInvoices":      "It cannot be undone: `meridian invoice seal`.",
 	"BillingService.CreateCreditNote":  "It cannot be undone: `meridian invoice credit`.",
-	"BillingService.CheckInvoice":      "A proof, not a thing: `meridian invoice replay`.",
-	"BillingService.ListLineFrames":    "A proof, not a thing: `meridian invoice explain`.",
-	"BillingService.GetReconciliation": "A proof, not a thing: `meridian billing reconcile`.",
-	"Organisation.id":                  "The catalog gives it, and nothing is configured by it.",
-	"Organisation.version":             "The catalog gives it; the provider changes an organisation under it.",
-	"Organisation.created_at_ms":       "The catalog gives it.",
+	"BillingService.CheckInvoice":      "A verification: `meridian invoice replay`.",
+	"BillingService.ListLineFrames":    "A verification: `meridian invoice explain`.",
+	"BillingService.GetReconciliation": "A verification: `meridian billing reconcile`.",
+	"Organisation.id":                  "The catalog assigns it, and nothing is configured by it.",
+	"Organisation.version":             "The catalog assigns it; the provider uses it for conditional updates.",
+	"Organisation.created_at_ms":       "The catalog assigns it.",
 	"Organisation.opening_balance":     "Only a restore from a backup sets it.",
-	"RateCard.changed_at_ms":           "The catalog gives it.",
+	"RateCard.changed_at_ms":           "The catalog assigns it.",
 }
 
-// What later versions of the API can change needs a resource, or a reason here.
-func TestWhatTheAPICanChangeHasAResource(t *testing.T) {
-	called, seen := callsOfTheProvider(t), map[string]bool{}
+// Every new API method or setting needs a resource, or an entry in exclusions.
+func TestProviderCoversTheAPI(t *testing.T) {
+	called, seen := calledMethods(t), map[string]bool{}
 	check := func(name string, covered bool) {
 		seen[name] = true
-		why := leftOut[name]
-		if !covered && why == "" {
-			t.Errorf("no resource covers %s. Add one, or say in `leftOut` why not", name)
+		reason := exclusions[name]
+		if !covered && reason == "" {
+			t.Errorf("no resource covers %s. Add one, or say in `exclusions` why not", name)
 		}
-		if covered && why != "" {
-			t.Errorf("%s is covered, and `leftOut` says that it is not", name)
+		if covered && reason != "" {
+			t.Errorf("%s is covered, and `exclusions` says that it is not", name)
 		}
 	}
 	for _, file := range []protoreflect.FileDescriptor{v1.File_meridian_v1_streams_proto, v1.File_meridian_v1_access_proto, v1.File_meridian_v1_cluster_proto,
@@ -85,22 +87,22 @@ func TestWhatTheAPICanChangeHasAResource(t *testing.T) {
 		}
 	}
 	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{},
-		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &cardResource{}} {
+		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &rateCardResource{}} {
 		message, attributes := settings.ProtoReflect().Descriptor(), schemaOf(of).Attributes
 		for i := range message.Fields().Len() {
 			name := string(message.Fields().Get(i).Name())
 			check(string(message.Name())+"."+name, attributes[name] != nil)
 		}
 	}
-	for name := range leftOut {
+	for name := range exclusions {
 		if !seen[name] {
-			t.Errorf("`leftOut` has %s, and the API does not", name)
+			t.Errorf("`exclusions` has %s, and the API does not", name)
 		}
 	}
 }
 
-// callsOfTheProvider has the name of every method that the provider's own code calls.
-func callsOfTheProvider(t *testing.T) map[string]bool {
+// calledMethods returns the names of all methods that the provider's non-test code calls.
+func calledMethods(t *testing.T) map[string]bool {
 	t.Helper()
 	files, _ := filepath.Glob("*.go")
 	called := map[string]bool{}
@@ -113,9 +115,9 @@ func callsOfTheProvider(t *testing.T) map[string]bool {
 			t.Fatal(err)
 		}
 		ast.Inspect(file, func(node ast.Node) bool {
-			// What takes nothing reads a field, which may be called as a call of the API is.
-			if call, is := node.(*ast.CallExpr); is && len(call.Args) > 0 {
-				if method, is := call.Fun.(*ast.SelectorExpr); is {
+			// Skip calls without arguments: a field's getter may have the same name as an API method.
+			if call, ok := node.(*ast.CallExpr); ok && len(call.Args) > 0 {
+				if method, ok := call.Fun.(*ast.SelectorExpr); ok {
 					called[method.Sel.Name] = true
 				}
 			}

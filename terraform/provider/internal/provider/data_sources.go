@@ -1,3 +1,5 @@
+// The meridian_cluster, meridian_regions and meridian_streams data sources.
+
 package provider
 
 import (
@@ -16,26 +18,26 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// looked is what every data source has: the world that it looks at.
-type looked struct{ *world }
+// baseDataSource gives a data source its cluster client.
+type baseDataSource struct{ *clusterClient }
 
-func (l *looked) Configure(_ context.Context, req datasource.ConfigureRequest, resp *datasource.ConfigureResponse) {
-	l.world = enter(req.ProviderData, &resp.Diagnostics)
+func (d *baseDataSource) Configure(_ context.Context, req datasource.ConfigureRequest, resp *datasource.ConfigureResponse) {
+	d.clusterClient = clientFrom(req.ProviderData, &resp.Diagnostics)
 }
 
-func text(description string) schema.StringAttribute {
+func computedString(description string) schema.StringAttribute {
 	return schema.StringAttribute{Computed: true, MarkdownDescription: description}
 }
 
-func number(description string) schema.Int64Attribute {
+func computedInt64(description string) schema.Int64Attribute {
 	return schema.Int64Attribute{Computed: true, MarkdownDescription: description}
 }
 
-func table(description string, columns map[string]schema.Attribute) schema.ListNestedAttribute {
+func computedList(description string, columns map[string]schema.Attribute) schema.ListNestedAttribute {
 	return schema.ListNestedAttribute{Computed: true, MarkdownDescription: description, NestedObject: schema.NestedAttributeObject{Attributes: columns}}
 }
 
-type clusterData struct{ looked }
+type clusterData struct{ baseDataSource }
 
 type clusterModel struct {
 	UUID  types.String `tfsdk:"uuid"`
@@ -54,9 +56,9 @@ func (d *clusterData) Metadata(_ context.Context, req datasource.MetadataRequest
 
 func (d *clusterData) Schema(_ context.Context, _ datasource.SchemaRequest, resp *datasource.SchemaResponse) {
 	resp.Schema = schema.Schema{MarkdownDescription: "Reads the cluster's UUID and its nodes.", Attributes: map[string]schema.Attribute{
-		"uuid": text("Unique ID of the cluster."),
-		"nodes": table("All nodes of the cluster, sorted by ID.", map[string]schema.Attribute{
-			"id": number("ID of the node."), "region": text("Name of the node's region."), "endpoint": text("Endpoint that clients connect to."),
+		"uuid": computedString("Unique ID of the cluster."),
+		"nodes": computedList("All nodes of the cluster, sorted by ID.", map[string]schema.Attribute{
+			"id": computedInt64("ID of the node."), "region": computedString("Name of the node's region."), "endpoint": computedString("Endpoint that clients connect to."),
 		}),
 	}}
 }
@@ -67,22 +69,22 @@ func (d *clusterData) Read(ctx context.Context, _ datasource.ReadRequest, resp *
 		report(&resp.Diagnostics, "The cluster could not be read", err, nil)
 		return
 	}
-	seen := clusterModel{UUID: types.StringValue(topology.GetClusterUuid()), Nodes: []nodeModel{}}
-	for _, node := range nodesById(topology) {
-		seen.Nodes = append(seen.Nodes, nodeModel{
+	model := clusterModel{UUID: types.StringValue(topology.GetClusterUuid()), Nodes: []nodeModel{}}
+	for _, node := range nodesByID(topology) {
+		model.Nodes = append(model.Nodes, nodeModel{
 			types.Int64Value(int64(node.GetId())), types.StringValue(node.GetRegion()), types.StringValue(node.GetEndpoint()),
 		})
 	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &seen)...)
+	resp.Diagnostics.Append(resp.State.Set(ctx, &model)...)
 }
 
-func nodesById(topology *v1.GetTopologyResponse) []*v1.Node {
+func nodesByID(topology *v1.GetTopologyResponse) []*v1.Node {
 	return slices.SortedFunc(slices.Values(topology.GetNodes()), func(a, b *v1.Node) int { return int(a.GetId()) - int(b.GetId()) })
 }
 
-type regionsData struct{ looked }
+type regionsData struct{ baseDataSource }
 
-// regionsModel is of plain lists and maps: those a test of a module can mock.
+// regionsModel uses only plain lists and maps, which a module's tests can mock.
 type regionsModel struct {
 	Names     []string            `tfsdk:"names"`
 	Endpoints map[string][]string `tfsdk:"endpoints"`
@@ -106,18 +108,18 @@ func (d *regionsData) Read(ctx context.Context, _ datasource.ReadRequest, resp *
 		report(&resp.Diagnostics, "The regions could not be read", err, nil)
 		return
 	}
-	seen := regionsModel{Names: []string{}, Endpoints: map[string][]string{}}
+	model := regionsModel{Names: []string{}, Endpoints: map[string][]string{}}
 	for _, region := range slices.SortedFunc(slices.Values(topology.GetRegions()), func(a, b *v1.Region) int { return int(a.GetId()) - int(b.GetId()) }) {
-		seen.Names = append(seen.Names, region.GetName())
-		seen.Endpoints[region.GetName()] = []string{}
+		model.Names = append(model.Names, region.GetName())
+		model.Endpoints[region.GetName()] = []string{}
 	}
-	for _, node := range nodesById(topology) {
-		seen.Endpoints[node.GetRegion()] = append(seen.Endpoints[node.GetRegion()], node.GetEndpoint())
+	for _, node := range nodesByID(topology) {
+		model.Endpoints[node.GetRegion()] = append(model.Endpoints[node.GetRegion()], node.GetEndpoint())
 	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &seen)...)
+	resp.Diagnostics.Append(resp.State.Set(ctx, &model)...)
 }
 
-type streamsData struct{ looked }
+type streamsData struct{ baseDataSource }
 
 type streamsModel struct {
 	Tenant       types.String `tfsdk:"tenant"`
@@ -139,37 +141,37 @@ func (d *streamsData) Metadata(_ context.Context, req datasource.MetadataRequest
 
 func (d *streamsData) Schema(_ context.Context, _ datasource.SchemaRequest, resp *datasource.SchemaResponse) {
 	resp.Schema = schema.Schema{MarkdownDescription: "Lists the streams of a tenant that the provider's principal has permission to see.", Attributes: map[string]schema.Attribute{
-		"tenant": schema.StringAttribute{Optional: true, Computed: true, Validators: []validator.String{isName{"tenant"}},
+		"tenant": schema.StringAttribute{Optional: true, Computed: true, Validators: []validator.String{nameValidator{"tenant"}},
 			MarkdownDescription: "Tenant whose streams are listed. Defaults to the provider's tenant."},
 		"name_contains": schema.StringAttribute{Optional: true, MarkdownDescription: "List only streams whose name contains this text. The match is case-insensitive."},
-		"streams": table("The matching streams, sorted by name.", map[string]schema.Attribute{
-			"id": text("Numeric ID of the stream."), "name": text("Name of the stream."), "partitions": number("Number of partitions."),
-			"min_regions": number("Minimum number of regions that must store an event on disk before it is acknowledged. With `0`, each publisher chooses."),
+		"streams": computedList("The matching streams, sorted by name.", map[string]schema.Attribute{
+			"id": computedString("Numeric ID of the stream."), "name": computedString("Name of the stream."), "partitions": computedInt64("Number of partitions."),
+			"min_regions": computedInt64("Minimum number of regions that must store an event on disk before it is acknowledged. With `0`, each publisher chooses."),
 			"labels":      schema.MapAttribute{Computed: true, ElementType: types.StringType, MarkdownDescription: "Labels of the stream."},
 		}),
 	}}
 }
 
 func (d *streamsData) Read(ctx context.Context, req datasource.ReadRequest, resp *datasource.ReadResponse) {
-	var seen streamsModel
-	if !into(&resp.Diagnostics, req.Config.Get(ctx, &seen)) {
+	var model streamsModel
+	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &model)) {
 		return
 	}
-	if seen.Tenant.IsNull() {
+	if model.Tenant.IsNull() {
 		tenant, err := d.tenant(ctx)
 		if err != nil {
-			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "Cannot determine the tenant", words(err))
+			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "Cannot determine the tenant", errorDetail(err))
 			return
 		}
-		seen.Tenant = types.StringValue(tenant)
+		model.Tenant = types.StringValue(tenant)
 	}
-	all, err := d.streamsOf(seen.Tenant.ValueString()).all(ctx)
+	all, err := d.streamsOf(model.Tenant.ValueString()).all(ctx)
 	if err != nil {
-		report(&resp.Diagnostics, "The streams could not be read", err, streamBlame)
+		report(&resp.Diagnostics, "The streams could not be read", err, streamErrorPaths)
 		return
 	}
-	part := strings.ToLower(seen.NameContains.ValueString())
-	seen.Streams = []streamRow{}
+	part := strings.ToLower(model.NameContains.ValueString())
+	model.Streams = []streamRow{}
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		if !strings.Contains(strings.ToLower(name), part) {
 			continue
@@ -177,10 +179,10 @@ func (d *streamsData) Read(ctx context.Context, req datasource.ReadRequest, resp
 		row := all[name]
 		labels := map[string]string{}
 		maps.Copy(labels, row.GetSettings().GetLabels())
-		seen.Streams = append(seen.Streams, streamRow{
+		model.Streams = append(model.Streams, streamRow{
 			types.StringValue(strconv.FormatUint(row.GetId(), 10)), types.StringValue(name),
 			types.Int64Value(int64(row.GetSettings().GetPartitions())), types.Int64Value(int64(row.GetSettings().GetMinRegions())), labels,
 		})
 	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &seen)...)
+	resp.Diagnostics.Append(resp.State.Set(ctx, &model)...)
 }

@@ -1,3 +1,5 @@
+// Tests of the data sources and the ephemeral API key.
+
 package provider
 
 import (
@@ -12,21 +14,21 @@ import (
 	"github.com/hashicorp/terraform-plugin-testing/tfjsonpath"
 )
 
-func TestWhatTheClusterTells(t *testing.T) {
+func TestDataSources(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	nodes, err := w.nodes()
+	c := sharedCluster(t)
+	nodes, err := c.nodes()
 	if err != nil {
 		t.Fatal(err)
 	}
-	create(t, w, "told-orders", 3)
-	defer remove(t, w, "told-orders")
-	said := func(address, attribute string, value knownvalue.Check) statecheck.StateCheck {
+	createStream(t, c, "told-orders", 3)
+	defer removeStream(t, c, "told-orders")
+	expectData := func(address, attribute string, value knownvalue.Check) statecheck.StateCheck {
 		return statecheck.ExpectKnownValue("data."+address, tfjsonpath.New(attribute), value)
 	}
 	text := knownvalue.StringExact
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{{
-		Config: w.provider() + fmt.Sprintf(`
+		Config: c.provider() + fmt.Sprintf(`
 data "meridian_cluster" "all" {}
 data "meridian_regions" "all" {}
 data "meridian_streams" "told" {
@@ -37,29 +39,29 @@ data "meridian_readiness" "us" {
 }
 `, nodes[0].Admin),
 		ConfigStateChecks: []statecheck.StateCheck{
-			said("meridian_cluster.all", "nodes", knownvalue.ListSizeExact(3)),
-			said("meridian_regions.all", "names", knownvalue.ListExact([]knownvalue.Check{text("us"), text("eu"), text("ap")})),
-			said("meridian_regions.all", "endpoints", knownvalue.MapPartial(map[string]knownvalue.Check{"eu": knownvalue.ListExact([]knownvalue.Check{text(nodes[1].Endpoint)})})),
-			said("meridian_streams.told", "streams", knownvalue.ListExact([]knownvalue.Check{knownvalue.ObjectPartial(map[string]knownvalue.Check{
+			expectData("meridian_cluster.all", "nodes", knownvalue.ListSizeExact(3)),
+			expectData("meridian_regions.all", "names", knownvalue.ListExact([]knownvalue.Check{text("us"), text("eu"), text("ap")})),
+			expectData("meridian_regions.all", "endpoints", knownvalue.MapPartial(map[string]knownvalue.Check{"eu": knownvalue.ListExact([]knownvalue.Check{text(nodes[1].Endpoint)})})),
+			expectData("meridian_streams.told", "streams", knownvalue.ListExact([]knownvalue.Check{knownvalue.ObjectPartial(map[string]knownvalue.Check{
 				"name": text("told-orders"), "partitions": knownvalue.Int64Exact(3), "min_regions": knownvalue.Int64Exact(0),
 			})})),
-			said("meridian_readiness.us", "ready", knownvalue.Bool(true)),
+			expectData("meridian_readiness.us", "ready", knownvalue.Bool(true)),
 		},
 	}}})
 }
 
 // The key of an ephemeral resource works while Terraform runs, and is gone afterwards.
-func TestAKeyForOneRun(t *testing.T) {
+func TestEphemeralKeyIsRevokedAfterTheRun(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	ca := filepath.Join(filepath.Dir(w.cluster), "pki", "ca.crt")
-	nodes, err := w.nodes()
+	c := sharedCluster(t)
+	ca := filepath.Join(filepath.Dir(c.cluster), "pki", "ca.crt")
+	nodes, err := c.nodes()
 	if err != nil {
 		t.Fatal(err)
 	}
-	// By the program itself: within the test's process the second provider block would take the place of the first.
-	folder := t.TempDir()
-	config := head + fmt.Sprintf(`
+	// Use the built binary: in the test's process, the second provider block would replace the first.
+	dir := t.TempDir()
+	config := configHeader + fmt.Sprintf(`
 ephemeral "meridian_api_key" "passing" {
   principal = "user:passing@example.com"
 }
@@ -76,11 +78,11 @@ output "uuid" {
   value = data.meridian_cluster.seen.uuid
 }
 `, nodes[0].Endpoint, ca)
-	if err := os.WriteFile(filepath.Join(folder, "main.tf"), []byte(config), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "main.tf"), []byte(config), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	run(t, command(t, w, folder, "apply", "-auto-approve", "-no-color"))
-	keys, err := w.direct().keys.all(t.Context())
+	run(t, terraformCommand(t, c, dir, "apply", "-auto-approve", "-no-color"))
+	keys, err := c.direct().keys.all(t.Context())
 	for _, key := range keys {
 		if key.GetPrincipal() == "user:passing@example.com" {
 			t.Errorf("the key %s is still valid", key.GetId())

@@ -8,18 +8,18 @@ import (
 	"testing"
 )
 
-// What `meridian export` writes takes over what is on the bus, and leaves nothing to change.
-func TestWhatIsExportedComesUnderTerraform(t *testing.T) {
-	w := live(t)
+// The output of `meridian export` must import the existing resources and plan no changes.
+func TestExportImportsWithoutChanges(t *testing.T) {
+	c := sharedCluster(t)
 	meridian := func(args ...string) string {
 		t.Helper()
 		command := exec.Command(os.Getenv("MERIDIAN_BIN"), args...)
-		command.Env = append(os.Environ(), "MERIDIAN_CLUSTER="+w.cluster)
-		said, err := command.Output()
+		command.Env = append(os.Environ(), "MERIDIAN_CLUSTER="+c.cluster)
+		output, err := command.Output()
 		if err != nil {
 			t.Fatalf("meridian %s: %v", strings.Join(args, " "), err)
 		}
-		return string(said)
+		return string(output)
 	}
 	meridian("tenant", "create", "taken-over")
 	meridian("stream", "create", "2024.orders", "--tenant", "taken-over", "--label", `team=a "${b}"`)
@@ -33,24 +33,24 @@ func TestWhatIsExportedComesUnderTerraform(t *testing.T) {
 
 	exported := func(more ...string) string {
 		t.Helper()
-		folder := t.TempDir()
+		dir := t.TempDir()
 		config := "terraform {\n  required_providers {\n    meridian = { source = \"" + Address + "\" }\n  }\n}\n\n" +
 			"provider \"meridian\" {\n  region = \"us\"\n}\n\n" + meridian(append([]string{"export", "--hcl", "--region", "us"}, more...)...)
-		if err := os.WriteFile(filepath.Join(folder, "main.tf"), []byte(config), 0o644); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, "main.tf"), []byte(config), 0o644); err != nil {
 			t.Fatal(err)
 		}
-		run(t, command(t, w, folder, "fmt", "-check", "-diff"))
-		return folder
+		run(t, terraformCommand(t, c, dir, "fmt", "-check", "-diff"))
+		return dir
 	}
-	folder := exported("--tenant", "taken-over")
-	if said := run(t, command(t, w, folder, "apply", "-auto-approve", "-no-color")); !strings.Contains(said, "7 imported, 0 added, 0 changed, 0 destroyed") {
-		t.Errorf("apply: %s", said)
+	dir := exported("--tenant", "taken-over")
+	if output := run(t, terraformCommand(t, c, dir, "apply", "-auto-approve", "-no-color")); !strings.Contains(output, "7 imported, 0 added, 0 changed, 0 destroyed") {
+		t.Errorf("apply: %s", output)
 	}
-	run(t, command(t, w, folder, "plan", "-detailed-exitcode", "-no-color"))
+	run(t, terraformCommand(t, c, dir, "plan", "-detailed-exitcode", "-no-color"))
 
-	// What is of no one tenant comes with the whole cluster.
+	// Resources that belong to no tenant are exported only with the whole cluster.
 	card := filepath.Join(t.TempDir(), "list.toml")
-	if err := os.WriteFile(card, []byte(prices), 0o644); err != nil {
+	if err := os.WriteFile(card, []byte(freeRateCard), 0o644); err != nil {
 		t.Fatal(err)
 	}
 	meridian("rate-card", "apply", "taken-over", card)
@@ -60,11 +60,11 @@ func TestWhatIsExportedComesUnderTerraform(t *testing.T) {
 	meridian("budget", "set", "taken-over", "all", "--amount", "100.00")
 	meridian("budget", "set", "taken-over", "web", "--amount", "5", "--label", "team=web", "--thresholds", "80,100")
 	meridian("quota", "set", "--principal", "service:taken-over", "--requests", "5")
-	said := run(t, command(t, w, exported(), "plan", "-no-color"))
-	for _, wanted := range []string{"meridian_rate_card.taken-over will be imported", "meridian_organisation.taken-over will be imported",
+	output := run(t, terraformCommand(t, c, exported(), "plan", "-no-color"))
+	for _, expected := range []string{"meridian_rate_card.taken-over will be imported", "meridian_organisation.taken-over will be imported",
 		"meridian_budget.taken-over_web will be imported", "meridian_quota.service_taken-over will be imported", " 0 to add, 0 to change, 0 to destroy"} {
-		if !strings.Contains(said, wanted) {
-			t.Errorf("the plan does not say %q: %s", wanted, said)
+		if !strings.Contains(output, expected) {
+			t.Errorf("the plan does not say %q: %s", expected, output)
 		}
 	}
 }

@@ -1,3 +1,5 @@
+// The meridian_grant resource.
+
 package provider
 
 import (
@@ -17,7 +19,7 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-type grantResource struct{ managed }
+type grantResource struct{ baseResource }
 
 // grantModel is also the grant's identity.
 type grantModel struct {
@@ -34,7 +36,7 @@ func grantOf(grant *v1.Grant) *grantModel {
 	return &grantModel{types.StringValue(grant.GetPrincipal()), types.StringValue(grant.GetRole()), types.StringValue(grant.GetResource())}
 }
 
-// grantKey is a grant as `meridian grant create` takes it, and as it is imported.
+// grantKey formats a grant like the arguments of `meridian grant create`. This is also its import ID.
 func grantKey(grant *v1.Grant) string {
 	return grant.GetPrincipal() + " " + grant.GetRole() + " " + grant.GetResource()
 }
@@ -51,13 +53,13 @@ func (r *grantResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 			"Import it by the ID `PRINCIPAL ROLE RESOURCE`.",
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{Required: true, MarkdownDescription: "Principal that receives the role: `service:NAME` or `user:NAME@example.com`.",
-				Validators: []validator.String{isLike{goodCaller, "Invalid principal", "Use service:NAME or user:NAME@example.com."}}},
-			"role": schema.StringAttribute{Required: true, Validators: []validator.String{isRole{}},
+				Validators: []validator.String{patternValidator{principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com."}}},
+			"role": schema.StringAttribute{Required: true, Validators: []validator.String{roleValidator{}},
 				MarkdownDescription: "`" + strings.Join(roles, "`, `") + "`."},
 			"resource": schema.StringAttribute{Required: true, MarkdownDescription: "Resource that the role applies to: " +
 				"`cluster`, `TENANT/*` (all streams of a tenant), `TENANT/STREAM` (one stream), `TENANT/PREFIX*` (all streams with a prefix) or " +
 				"`TENANT/STREAM@GROUP` (one consumer group). The stream does not have to exist yet.",
-				Validators: []validator.String{isLike{goodResource, "Invalid resource for a grant", "Use cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or " +
+				Validators: []validator.String{patternValidator{resourcePattern, "Invalid resource for a grant", "Use cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or " +
 					"TENANT/STREAM@GROUP."}}},
 		},
 	}
@@ -71,48 +73,49 @@ func (r *grantResource) IdentitySchema(_ context.Context, _ resource.IdentitySch
 	}}
 }
 
-// ModifyPlan has a grant given again whose principal is made anew: it goes with the old one, though its name stays.
+// ModifyPlan replaces a grant whose principal is being recreated. The grant is deleted with the old principal, even if the name stays the
+// same.
 func (r *grantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var plan grantModel
-	if !req.State.Raw.IsNull() && !req.Plan.Raw.IsNull() && into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) && plan.Principal.IsUnknown() {
+	if !req.State.Raw.IsNull() && !req.Plan.Raw.IsNull() && appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) && plan.Principal.IsUnknown() {
 		resp.RequiresReplace.Append(path.Root("principal"))
 	}
 }
 
-var grantBlame = blame{"BAD_NAME": path.Root("resource"), "TENANT_NOT_FOUND": path.Root("resource"), "CATALOG_REFUSED": path.Root("principal")}
+var grantErrorPaths = errorPaths{"BAD_NAME": path.Root("resource"), "TENANT_NOT_FOUND": path.Root("resource"), "CATALOG_REFUSED": path.Root("principal")}
 
 func (r *grantResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan grantModel
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	// To refuse it would lock people out for a time where only a block was renamed.
-	if there, err := r.grants.get(ctx, grantKey(plan.grant())); err == nil && there != nil {
+	// This is only a warning: after a block is renamed, an error would leave the principal without access for a while.
+	if existing, err := r.grants.get(ctx, grantKey(plan.grant())); err == nil && existing != nil {
 		resp.Diagnostics.AddWarning("The grant already exists: "+grantKey(plan.grant()),
 			"If another block or configuration also manages this grant, remove one of the two and apply twice. "+
 				"The first apply revokes the grant, and the second restores it.")
 	}
-	if err := r.give(ctx, plan.grant()); err != nil {
-		report(&resp.Diagnostics, "The grant was not created: "+grantKey(plan.grant()), err, grantBlame)
+	if err := r.createGrant(ctx, plan.grant()); err != nil {
+		report(&resp.Diagnostics, "The grant was not created: "+grantKey(plan.grant()), err, grantErrorPaths)
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, &plan)...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func (r *grantResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var state grantModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, &state)...)
 	grant, err := r.grants.get(ctx, grantKey(state.grant()))
 	if err == nil && grant == nil {
-		err = r.mayLook(ctx, "manage-access", state.Resource.ValueString())
+		err = r.checkPermission(ctx, "manage-access", state.Resource.ValueString())
 	}
 	if err != nil {
 		report(&resp.Diagnostics, "The grant could not be read: "+grantKey(state.grant()), err, nil)
@@ -121,22 +124,22 @@ func (r *grantResource) Read(ctx context.Context, req resource.ReadRequest, resp
 	if grant == nil {
 		resp.State.RemoveResource(ctx)
 	}
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func (r *grantResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var state, plan grantModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
-	if err := r.give(ctx, plan.grant()); err != nil {
-		report(&resp.Diagnostics, "The grant was not created: "+grantKey(plan.grant()), err, grantBlame)
+	if err := r.createGrant(ctx, plan.grant()); err != nil {
+		report(&resp.Diagnostics, "The grant was not created: "+grantKey(plan.grant()), err, grantErrorPaths)
 		return
 	}
-	if err := r.take(ctx, state.grant()); err != nil {
+	if err := r.deleteGrant(ctx, state.grant()); err != nil {
 		report(&resp.Diagnostics, "The grant was not revoked: "+grantKey(state.grant()), err, nil)
 		return
 	}
@@ -146,48 +149,48 @@ func (r *grantResource) Update(ctx context.Context, req resource.UpdateRequest, 
 
 func (r *grantResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state grantModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
-	if err := r.take(ctx, state.grant()); err != nil {
+	if err := r.deleteGrant(ctx, state.grant()); err != nil {
 		report(&resp.Diagnostics, "The grant was not revoked: "+grantKey(state.grant()), err, nil)
 	}
 }
 
-func (r *grantResource) give(ctx context.Context, grant *v1.Grant) error {
-	return r.oneByOne.hold(grantKey(grant), func(claimed *bool) error {
+func (r *grantResource) createGrant(ctx context.Context, grant *v1.Grant) error {
+	return r.locks.withLock(grantKey(grant), func(created *bool) error {
 		_, err := r.access.CreateGrant(ctx, &v1.CreateGrantRequest{Grant: grant})
 		if err == nil {
-			*claimed = true
+			*created = true
 			r.grants.put(grantKey(grant), grant)
 		}
 		return err
 	})
 }
 
-// take leaves alone what another resource has been given in the same run, as when the elements of a list move up.
-func (r *grantResource) take(ctx context.Context, grant *v1.Grant) error {
-	return r.oneByOne.hold(grantKey(grant), func(claimed *bool) error {
-		if *claimed {
+// deleteGrant skips a grant that another resource created in the same run, as happens when the elements of a list shift.
+func (r *grantResource) deleteGrant(ctx context.Context, grant *v1.Grant) error {
+	return r.locks.withLock(grantKey(grant), func(created *bool) error {
+		if *created {
 			return nil
 		}
 		_, err := r.access.DeleteGrant(ctx, &v1.DeleteGrantRequest{Grant: grant})
 		if err == nil {
-			r.grants.drop(grantKey(grant))
+			r.grants.remove(grantKey(grant))
 		}
 		return err
 	})
 }
 
 func (r *grantResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	var wanted grantModel
+	var grant grantModel
 	if req.ID == "" {
-		resp.Diagnostics.Append(req.Identity.Get(ctx, &wanted)...)
+		resp.Diagnostics.Append(req.Identity.Get(ctx, &grant)...)
 	} else if parts := strings.Fields(req.ID); len(parts) == 3 {
-		wanted = grantModel{types.StringValue(parts[0]), types.StringValue(parts[1]), types.StringValue(parts[2])}
+		grant = grantModel{types.StringValue(parts[0]), types.StringValue(parts[1]), types.StringValue(parts[2])}
 	} else {
 		resp.Diagnostics.AddError("Invalid import ID: expected \"PRINCIPAL ROLE RESOURCE\"",
 			fmt.Sprintf("%q has %d parts instead of 3. Use the form that `meridian grant list` prints, such as \"service:billing publisher shop/orders\".", req.ID, len(parts)))
@@ -195,46 +198,49 @@ func (r *grantResource) ImportState(ctx context.Context, req resource.ImportStat
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &wanted)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, &wanted)...)
+	resp.Diagnostics.Append(resp.State.Set(ctx, &grant)...)
+	resp.Diagnostics.Append(resp.Identity.Set(ctx, &grant)...)
 }
 
-// claims has one change at a time made to a thing, and remembers which grants were given in this run.
-type claims struct {
+// keyedLocks serialises changes to the same key. Each key also has a flag that lasts for the run, for example to record that a grant was
+// created.
+type keyedLocks struct {
 	mu    sync.Mutex
-	given map[string]*claim
+	byKey map[string]*keyedLock
 }
 
-type claim struct {
-	mu    sync.Mutex
-	given bool
+type keyedLock struct {
+	mu   sync.Mutex
+	flag bool
 }
 
-func (c *claims) hold(key string, change func(claimed *bool) error) error {
-	c.mu.Lock()
-	if c.given == nil {
-		c.given = map[string]*claim{}
+func (l *keyedLocks) withLock(key string, change func(flag *bool) error) error {
+	l.mu.Lock()
+	if l.byKey == nil {
+		l.byKey = map[string]*keyedLock{}
 	}
-	if c.given[key] == nil {
-		c.given[key] = &claim{}
+	if l.byKey[key] == nil {
+		l.byKey[key] = &keyedLock{}
 	}
-	own := c.given[key]
-	c.mu.Unlock()
-	own.mu.Lock()
-	defer own.mu.Unlock()
-	return change(&own.given)
+	lock := l.byKey[key]
+	l.mu.Unlock()
+	lock.mu.Lock()
+	defer lock.mu.Unlock()
+	return change(&lock.flag)
 }
 
-// roles are those that this version knows.
+// roles lists the roles that this version of the provider knows.
 var roles = []string{"viewer", "publisher", "consumer", "developer", "operator", "auditor", "billing", "owner"}
 
-// isRole warns of a typo. It is no error: a newer cluster may have more roles.
-type isRole struct{}
+// roleValidator warns about an unknown role. It reports no error, because a newer cluster may have more roles.
+type roleValidator struct{}
 
-func (isRole) Description(context.Context) string               { return "one of " + strings.Join(roles, ", ") }
-func (r isRole) MarkdownDescription(ctx context.Context) string { return r.Description(ctx) }
+func (roleValidator) Description(context.Context) string {
+	return "one of " + strings.Join(roles, ", ")
+}
+func (r roleValidator) MarkdownDescription(ctx context.Context) string { return r.Description(ctx) }
 
-func (r isRole) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+func (r roleValidator) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
 	if !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() && !slices.Contains(roles, req.ConfigValue.ValueString()) {
 		resp.Diagnostics.AddAttributeWarning(req.Path, fmt.Sprintf("Unknown role %q", req.ConfigValue.ValueString()),
 			"This version of the provider expects "+r.Description(ctx)+". The cluster will reject this role, unless it runs a newer version that supports it.")

@@ -1,3 +1,5 @@
+// Planning shared by consumer groups and work queues.
+
 package provider
 
 import (
@@ -9,16 +11,16 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 )
 
-// readChange fills in the prior state and the plan. The one that a creation or a deletion lacks stays empty.
+// readChange decodes the prior state and the plan. The state stays empty for a creation, and the plan for a deletion.
 func readChange(ctx context.Context, req resource.ModifyPlanRequest, state, plan any, diags *diag.Diagnostics) bool {
-	return (req.State.Raw.IsNull() || into(diags, req.State.Get(ctx, state))) && (req.Plan.Raw.IsNull() || into(diags, req.Plan.Get(ctx, plan)))
+	return (req.State.Raw.IsNull() || appendOK(diags, req.State.Get(ctx, state))) && (req.Plan.Raw.IsNull() || appendOK(diags, req.Plan.Get(ctx, plan)))
 }
 
 // planGroup completes and checks the plan for a group or queue.
-func (w *world) planGroup(ctx context.Context, req resource.ModifyPlanRequest, state, plan *GroupPlace, resp *resource.ModifyPlanResponse) {
+func (c *clusterClient) planGroup(ctx context.Context, req resource.ModifyPlanRequest, state, plan *GroupFields, resp *resource.ModifyPlanResponse) {
 	isNew := req.State.Raw.IsNull()
 	if !req.Plan.Raw.IsNull() {
-		protection := w.plannedGroupProtection(ctx, isNew, state, plan, &resp.Diagnostics)
+		protection := c.plannedGroupProtection(ctx, isNew, state, plan, &resp.Diagnostics)
 		resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, path.Root("effective_deletion_protection"), protection)...)
 	}
 	if isNew {
@@ -26,7 +28,7 @@ func (w *world) planGroup(ctx context.Context, req resource.ModifyPlanRequest, s
 	}
 	isDeleted := req.Plan.Raw.IsNull() || plan.identity() != state.identity()
 	if !isDeleted && !plan.Scope.Equal(state.Scope) && !state.Scope.IsNull() {
-		inPlace, err := w.supports(ctx, scopeChangeLevel)
+		inPlace, err := c.supports(ctx, scopeChangeLevel)
 		if err != nil {
 			report(&resp.Diagnostics, "The cluster's version could not be read", err, nil)
 			return
@@ -38,7 +40,7 @@ func (w *world) planGroup(ctx context.Context, req resource.ModifyPlanRequest, s
 		}
 	}
 	if isDeleted {
-		if may, _ := w.mayDelete(ctx, state, req.Private, &resp.Diagnostics); may {
+		if allowed, _ := c.checkDeletable(ctx, state, req.Private, &resp.Diagnostics); allowed {
 			resp.Diagnostics.AddWarning(state.title()+" will be deleted with its committed positions",
 				"A new group or queue with this name would process events again or skip events. If you only renamed the block, add a `moved` block.")
 		}

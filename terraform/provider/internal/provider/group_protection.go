@@ -1,3 +1,5 @@
+// Deletion protection for consumer groups and work queues.
+
 package provider
 
 import (
@@ -13,12 +15,12 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// protectedByDefault is the private note that Terraform turned the cluster's protection on without being told to. Only that protection
-// does it turn off again, to delete a group or queue that has no positions.
-const protectedByDefault = "protected_by_default"
+// protectedByDefaultKey is the private state key that is set if Terraform enabled deletion protection by default. Only in that case does
+// Terraform disable it again, to delete a group or queue that has no positions.
+const protectedByDefaultKey = "protected_by_default"
 
-// plannedGroupProtection decides whether the cluster is to protect a group or queue, by the same rules as for a stream.
-func (w *world) plannedGroupProtection(ctx context.Context, isNew bool, state, plan *GroupPlace, diags *diag.Diagnostics) types.Bool {
+// plannedGroupProtection returns the planned effective_deletion_protection of a group or queue, by the same rules as for a stream.
+func (c *clusterClient) plannedGroupProtection(ctx context.Context, isNew bool, state, plan *GroupFields, diags *diag.Diagnostics) types.Bool {
 	off := types.BoolValue(false)
 	if plan.DeletionProtection.IsUnknown() || plan.DeletionProtection.Equal(off) {
 		return plan.DeletionProtection
@@ -27,50 +29,51 @@ func (w *world) plannedGroupProtection(ctx context.Context, isNew bool, state, p
 	if isUnmanaged || state.EffectiveProtection.ValueBool() {
 		return state.EffectiveProtection
 	}
-	return w.canProtect(ctx, diags)
+	return c.canProtect(ctx, diags)
 }
 
-// applyProtection gives the cluster the planned protection. If that fails, plan keeps the one that the cluster has.
-func (w *world) applyProtection(ctx context.Context, wasProtected bool, plan *GroupPlace, private notes, diags *diag.Diagnostics) bool {
+// applyProtection sets the planned deletion protection in the cluster. On failure it restores the previous value in the plan.
+func (c *clusterClient) applyProtection(ctx context.Context, wasProtected bool, plan *GroupFields, private privateState, diags *diag.Diagnostics) bool {
 	if !plan.DeletionProtection.IsNull() {
-		diags.Append(private.SetKey(ctx, protectedByDefault, nil)...)
+		diags.Append(private.SetKey(ctx, protectedByDefaultKey, nil)...)
 	}
 	if plan.EffectiveProtection.ValueBool() == wasProtected {
 		return true
 	}
-	if err := w.setProtection(ctx, plan, !wasProtected); err != nil {
-		report(diags, "The deletion protection of "+plan.title()+" was not changed", err, groupBlame)
+	if err := c.setProtection(ctx, plan, !wasProtected); err != nil {
+		report(diags, "The deletion protection of "+plan.title()+" was not changed", err, groupErrorPaths)
 		plan.EffectiveProtection = types.BoolValue(wasProtected)
 		return false
 	}
 	if plan.DeletionProtection.IsNull() {
-		diags.Append(private.SetKey(ctx, protectedByDefault, []byte("true"))...)
+		diags.Append(private.SetKey(ctx, protectedByDefaultKey, []byte("true"))...)
 	}
 	return true
 }
 
-func (w *world) setProtection(ctx context.Context, at *GroupPlace, enabled bool) error {
-	_, err := w.groups.UpdateGroup(ctx, &v1.UpdateGroupRequest{Stream: at.ref(), Group: at.Name.ValueString(), DeletionProtection: &enabled})
+func (c *clusterClient) setProtection(ctx context.Context, fields *GroupFields, enabled bool) error {
+	_, err := c.groups.UpdateGroup(ctx, &v1.UpdateGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString(), DeletionProtection: &enabled})
 	return err
 }
 
-// mayDelete reports an error if a group or queue is protected. mustUnprotect: it may be deleted, but has the default protection.
-func (w *world) mayDelete(ctx context.Context, at *GroupPlace, private notes, diags *diag.Diagnostics) (may, mustUnprotect bool) {
-	protected := at.DeletionProtection.ValueBool()
-	if at.DeletionProtection.IsNull() && w != nil {
-		group, err := w.group(ctx, at)
+// checkDeletable reports an error if a group or queue is protected. mustUnprotect is true if the default protection must be disabled
+// before the deletion.
+func (c *clusterClient) checkDeletable(ctx context.Context, fields *GroupFields, private privateState, diags *diag.Diagnostics) (allowed, mustUnprotect bool) {
+	protected := fields.DeletionProtection.ValueBool()
+	if fields.DeletionProtection.IsNull() && c != nil {
+		group, err := c.group(ctx, fields)
 		// The check is repeated before the deletion, when the cluster is known.
-		if err != nil && !errors.Is(err, errUnknownYet) {
-			report(diags, "The committed positions of "+at.title()+" could not be read", err, groupBlame)
+		if err != nil && !errors.Is(err, errUnconfigured) {
+			report(diags, "The committed positions of "+fields.title()+" could not be read", err, groupErrorPaths)
 			return false, false
 		}
-		note, more := private.GetKey(ctx, protectedByDefault)
+		encoded, more := private.GetKey(ctx, protectedByDefaultKey)
 		diags.Append(more...)
 		mustUnprotect = group.GetDeletionProtection()
-		protected = hasPositions(group) || mustUnprotect && len(note) == 0
+		protected = hasPositions(group) || mustUnprotect && len(encoded) == 0
 	}
 	if protected {
-		diags.AddAttributeError(path.Root("deletion_protection"), at.title()+" is protected from deletion",
+		diags.AddAttributeError(path.Root("deletion_protection"), fields.title()+" is protected from deletion",
 			"Deleting it would discard its committed positions, so events would be processed again or skipped.\n\n"+
 				"If you only renamed the block, add a `moved` block. To stop managing it with Terraform, use a `removed` block or `terraform state rm`. "+
 				"To delete or replace it, set deletion_protection = false and apply that change first.")

@@ -1,3 +1,5 @@
+// Tests of consumer groups and work queues, against a fake node and a real cluster.
+
 package provider
 
 import (
@@ -22,23 +24,23 @@ import (
 )
 
 const (
-	billing = "meridian_consumer_group.billing"
-	mails   = "meridian_queue.mails"
+	groupAddress = "meridian_consumer_group.billing"
+	queueAddress = "meridian_queue.mails"
 )
 
-// groupNode is a region that has groups and queues of its own, as far as the provider sees.
-type groupNode struct {
+// fakeGroupNode is a fake node that stores one region's groups and queues.
+type fakeGroupNode struct {
 	v1.UnimplementedGroupServiceServer
 	v1.UnimplementedQueueServiceServer
 	v1.UnimplementedEventServiceServer
-	otherNode
+	fakeNode
 	region string
 	groups map[string]*v1.Group
-	// Where each began.
+	// Start position of each group, by name.
 	starts map[string]*v1.GroupStart
 }
 
-func (g *groupNode) serve(t *testing.T) string {
+func (g *fakeGroupNode) serve(t *testing.T) string {
 	t.Helper()
 	if os.Getenv("TF_ACC_TERRAFORM_PATH") == "" {
 		t.Skip("this machine has no terraform")
@@ -58,8 +60,8 @@ func (g *groupNode) serve(t *testing.T) string {
 	return fmt.Sprintf("provider \"meridian\" {\n  endpoints = [\"http://%s\"]\n  tenant = \"default\"\n}\n", listener.Addr())
 }
 
-// with changes what the node has, while it may be asked.
-func (g *groupNode) with(change func()) func() {
+// locked returns a function that runs change under the node's lock.
+func (g *fakeGroupNode) locked(change func()) func() {
 	return func() {
 		g.mu.Lock()
 		defer g.mu.Unlock()
@@ -67,26 +69,26 @@ func (g *groupNode) with(change func()) func() {
 	}
 }
 
-func (g *groupNode) GetTopology(context.Context, *v1.GetTopologyRequest) (*v1.GetTopologyResponse, error) {
+func (g *fakeGroupNode) GetTopology(context.Context, *v1.GetTopologyRequest) (*v1.GetTopologyResponse, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return &v1.GetTopologyResponse{ClusterUuid: "0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21", Node: 1, Region: g.region}, nil
 }
 
-func (g *groupNode) GetGroup(_ context.Context, req *v1.GetGroupRequest) (*v1.GetGroupResponse, error) {
+func (g *fakeGroupNode) GetGroup(_ context.Context, req *v1.GetGroupRequest) (*v1.GetGroupResponse, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if group := g.groups[req.GetGroup()]; group != nil {
 		return &v1.GetGroupResponse{Group: group}, nil
 	}
-	refused, err := status.New(codes.NotFound, "no such group").WithDetails(&errdetails.ErrorInfo{Reason: "GROUP_NOT_FOUND", Domain: "meridian"})
+	notFound, err := status.New(codes.NotFound, "no such group").WithDetails(&errdetails.ErrorInfo{Reason: "GROUP_NOT_FOUND", Domain: "meridian"})
 	if err != nil {
 		return nil, err
 	}
-	return nil, refused.Err()
+	return nil, notFound.Err()
 }
 
-func (g *groupNode) CreateGroup(_ context.Context, req *v1.CreateGroupRequest) (*v1.CreateGroupResponse, error) {
+func (g *fakeGroupNode) CreateGroup(_ context.Context, req *v1.CreateGroupRequest) (*v1.CreateGroupResponse, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	group := &v1.Group{Stream: req.GetStream(), Group: req.GetGroup(), Scope: req.GetScope(), ActiveRegion: g.region}
@@ -94,21 +96,21 @@ func (g *groupNode) CreateGroup(_ context.Context, req *v1.CreateGroupRequest) (
 	return &v1.CreateGroupResponse{Group: group}, nil
 }
 
-func (g *groupNode) DeleteGroup(_ context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
+func (g *fakeGroupNode) DeleteGroup(_ context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	delete(g.groups, req.GetGroup())
 	return &v1.DeleteGroupResponse{}, nil
 }
 
-// Read says where reading begins.
-func (g *groupNode) Read(start *v1.SubscribeStart, reader grpc.ServerStreamingServer[v1.SubscribeResponse]) error {
+// Read responds with a cursor that encodes the requested time.
+func (g *fakeGroupNode) Read(start *v1.SubscribeStart, reader grpc.ServerStreamingServer[v1.SubscribeResponse]) error {
 	cursor := fmt.Appendf(nil, "at %d", start.GetTimeMs())
 	return reader.Send(&v1.SubscribeResponse{Response: &v1.SubscribeResponse_Started{Started: &v1.SubscribeStarted{Cursor: cursor}}})
 }
 
-// PutQueue answers settings as they are in force, as nodes do.
-func (g *groupNode) PutQueue(_ context.Context, req *v1.PutQueueRequest) (*v1.PutQueueResponse, error) {
+// PutQueue responds with the effective settings, as a real node does.
+func (g *fakeGroupNode) PutQueue(_ context.Context, req *v1.PutQueueRequest) (*v1.PutQueueResponse, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	settings, known := req.GetSettings(), g.groups[req.GetGroup()]
@@ -139,43 +141,43 @@ func queueConfig(provider, more string) string {
 	return provider + "resource \"meridian_queue\" \"mails\" {\n  stream = \"orders\"\n  name = \"mails\"\n" + more + "\n}\n"
 }
 
-func acts(on string, action plancheck.ResourceActionType) resource.ConfigPlanChecks {
-	return resource.ConfigPlanChecks{PreApply: []plancheck.PlanCheck{plancheck.ExpectResourceAction(on, action)}}
+func expectAction(address string, action plancheck.ResourceActionType) resource.ConfigPlanChecks {
+	return resource.ConfigPlanChecks{PreApply: []plancheck.PlanCheck{plancheck.ExpectResourceAction(address, action)}}
 }
 
-func hasAt(on, attribute string, value knownvalue.Check) statecheck.StateCheck {
-	return statecheck.ExpectKnownValue(on, tfjsonpath.New(attribute), value)
+func expectValue(address, attribute string, value knownvalue.Check) statecheck.StateCheck {
+	return statecheck.ExpectKnownValue(address, tfjsonpath.New(attribute), value)
 }
 
-func TestAConsumerGroupBeginsWhereItIsToldAndStaysThere(t *testing.T) {
+func TestGroupStartAppliesOnlyOnCreation(t *testing.T) {
 	t.Parallel()
-	node := &groupNode{}
+	node := &fakeGroupNode{}
 	provider := node.serve(t)
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: groupConfig(provider, `start = "yesterday"`), ExpectError: regexp.MustCompile(`Invalid start position`)},
 		{
 			Config: groupConfig(provider, `start = "end"`),
 			ConfigStateChecks: []statecheck.StateCheck{
-				hasAt(billing, "region", knownvalue.StringExact("us")), hasAt(billing, "scope", knownvalue.StringExact("region")),
+				expectValue(groupAddress, "region", knownvalue.StringExact("us")), expectValue(groupAddress, "scope", knownvalue.StringExact("region")),
 			},
-			PostApplyFunc: node.with(func() {
+			PostApplyFunc: node.locked(func() {
 				if node.starts["billing"].GetLatest() == nil {
 					t.Errorf("it begins at %v", node.starts["billing"])
 				}
-				// Who makes it anew begins it anew.
+				// Clear the start position, so that the next step can detect a recreation.
 				node.starts["billing"] = nil
 			}),
 		},
-		{Config: groupConfig(provider, `start = "2024-03-04T12:00:00Z"`), ConfigPlanChecks: acts(billing, plancheck.ResourceActionUpdate),
-			PostApplyFunc: node.with(func() {
+		{Config: groupConfig(provider, `start = "2024-03-04T12:00:00Z"`), ConfigPlanChecks: expectAction(groupAddress, plancheck.ResourceActionUpdate),
+			PostApplyFunc: node.locked(func() {
 				if node.starts["billing"] != nil {
 					t.Errorf("a group that was there was made anew, at %v", node.starts["billing"])
 				}
 			})},
-		{ResourceName: billing, ImportState: true, ImportStateId: "orders@billing", ImportStateVerify: true,
+		{ResourceName: groupAddress, ImportState: true, ImportStateId: "orders@billing", ImportStateVerify: true,
 			ImportStateVerifyIdentifierAttribute: "name", ImportStateVerifyIgnore: []string{"start"}},
-		{Config: groupConfig(provider, `scope = "global"`), ConfigPlanChecks: acts(billing, plancheck.ResourceActionDestroyBeforeCreate),
-			ConfigStateChecks: []statecheck.StateCheck{hasAt(billing, "region", knownvalue.Null())}},
+		{Config: groupConfig(provider, `scope = "global"`), ConfigPlanChecks: expectAction(groupAddress, plancheck.ResourceActionDestroyBeforeCreate),
+			ConfigStateChecks: []statecheck.StateCheck{expectValue(groupAddress, "region", knownvalue.Null())}},
 		{Config: groupConfig(provider, `scope = "global"`) + "resource \"meridian_queue\" \"copy\" {\n  stream = \"orders\"\n  name = \"billing\"\n}\n",
 			ExpectError: regexp.MustCompile(`A group or queue named default/orders@billing already exists`)},
 	}})
@@ -184,9 +186,9 @@ func TestAConsumerGroupBeginsWhereItIsToldAndStaysThere(t *testing.T) {
 	}
 }
 
-func TestAQueueResetsRemovedSettingsAndKeepsThoseOfOthers(t *testing.T) {
+func TestQueueResetsRemovedSettingsAndKeepsUnmanagedOnes(t *testing.T) {
 	t.Parallel()
-	node := &groupNode{}
+	node := &fakeGroupNode{}
 	provider := node.serve(t)
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: queueConfig(provider, `max_tries = 0`), ExpectError: regexp.MustCompile(`max_tries`)},
@@ -194,38 +196,38 @@ func TestAQueueResetsRemovedSettingsAndKeepsThoseOfOthers(t *testing.T) {
 		{
 			Config: queueConfig(provider, "lease_ms = 60000\nordered_by_key = true\nstart = \"2024-03-04T12:00:00Z\""),
 			ConfigStateChecks: []statecheck.StateCheck{
-				hasAt(mails, "max_tries", knownvalue.Int64Exact(5)), hasAt(mails, "dead_letters", knownvalue.StringExact("orders.mails.dead")),
+				expectValue(queueAddress, "max_tries", knownvalue.Int64Exact(5)), expectValue(queueAddress, "dead_letters", knownvalue.StringExact("orders.mails.dead")),
 			},
-			PostApplyFunc: node.with(func() {
+			PostApplyFunc: node.locked(func() {
 				if at := string(node.starts["mails"].GetCursor()); at != "at 1709553600000" {
 					t.Errorf("the queue begins %q", at)
 				}
 			}),
 		},
 		{
-			PreConfig:        node.with(func() { node.groups["mails"].Queue.DelayMs = 7 }),
+			PreConfig:        node.locked(func() { node.groups["mails"].Queue.DelayMs = 7 }),
 			Config:           queueConfig(provider, "max_tries = 3"),
-			ConfigPlanChecks: acts(mails, plancheck.ResourceActionUpdate),
-			PostApplyFunc: node.with(func() {
+			ConfigPlanChecks: expectAction(queueAddress, plancheck.ResourceActionUpdate),
+			PostApplyFunc: node.locked(func() {
 				settings := node.groups["mails"].GetQueue()
 				if settings.GetMaxTries() != 3 || settings.GetLeaseMs() != 30000 || settings.GetOrderedByKey() || settings.GetDelayMs() != 7 {
 					t.Errorf("the queue has %v", settings)
 				}
 			}),
 		},
-		// Writing the value that a setting already has takes it over.
+		// Configuring a setting's current value makes Terraform manage it.
 		{Config: queueConfig(provider, "max_tries = 3\ndelay_ms = 7")},
-		{Config: queueConfig(provider, "max_tries = 3"), ConfigStateChecks: []statecheck.StateCheck{hasAt(mails, "delay_ms", knownvalue.Int64Exact(0))}},
-		{ResourceName: mails, ImportState: true, ImportStateId: "default/orders@mails", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
+		{Config: queueConfig(provider, "max_tries = 3"), ConfigStateChecks: []statecheck.StateCheck{expectValue(queueAddress, "delay_ms", knownvalue.Int64Exact(0))}},
+		{ResourceName: queueAddress, ImportState: true, ImportStateId: "default/orders@mails", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
 		{
-			PreConfig:   node.with(func() { node.region = "eu" }),
+			PreConfig:   node.locked(func() { node.region = "eu" }),
 			Config:      queueConfig(provider, "max_tries = 3"),
 			ExpectError: regexp.MustCompile(`(?s)default/orders@mails\s+is\s+in\s+region\s+us,\s+but\s+the\s+provider\s+is\s+connected\s+to\s+eu`),
 		},
 		{
-			PreConfig:        node.with(func() { node.region = "us"; delete(node.groups, "mails") }),
+			PreConfig:        node.locked(func() { node.region = "us"; delete(node.groups, "mails") }),
 			Config:           queueConfig(provider, "max_tries = 3"),
-			ConfigPlanChecks: acts(mails, plancheck.ResourceActionCreate),
+			ConfigPlanChecks: expectAction(queueAddress, plancheck.ResourceActionCreate),
 		},
 	}})
 	if len(node.groups) > 0 {
@@ -233,12 +235,12 @@ func TestAQueueResetsRemovedSettingsAndKeepsThoseOfOthers(t *testing.T) {
 	}
 }
 
-// The same on real nodes, with the stream in the same configuration.
-func TestGroupsAndQueuesOfAStreamLive(t *testing.T) {
+// Tests groups and queues on real nodes, with their stream in the same configuration.
+func TestGroupAndQueueLifecycle(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	config := func(queue string) string {
-		return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  region  = \"us\"\n  timeout = \"2m\"\n}\n", w.cluster) + `
+		return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  region  = \"us\"\n  timeout = \"2m\"\n}\n", c.cluster) + `
 resource "meridian_stream" "grouped" {
   name                = "grouped"
   deletion_protection = false
@@ -257,17 +259,17 @@ resource "meridian_queue" "mails" {
 		{
 			Config: config("lease_ms = 60000"),
 			ConfigStateChecks: []statecheck.StateCheck{
-				hasAt(billing, "region", knownvalue.StringExact("us")), hasAt(mails, "region", knownvalue.StringExact("us")),
-				hasAt(mails, "max_tries", knownvalue.Int64Exact(5)), hasAt(mails, "dead_letters", knownvalue.StringExact("grouped.mails.dead")),
+				expectValue(groupAddress, "region", knownvalue.StringExact("us")), expectValue(queueAddress, "region", knownvalue.StringExact("us")),
+				expectValue(queueAddress, "max_tries", knownvalue.Int64Exact(5)), expectValue(queueAddress, "dead_letters", knownvalue.StringExact("grouped.mails.dead")),
 			},
 		},
 		{
 			Config:           config("max_tries = 3"),
-			ConfigPlanChecks: acts(mails, plancheck.ResourceActionUpdate),
+			ConfigPlanChecks: expectAction(queueAddress, plancheck.ResourceActionUpdate),
 			ConfigStateChecks: []statecheck.StateCheck{
-				hasAt(mails, "max_tries", knownvalue.Int64Exact(3)), hasAt(mails, "lease_ms", knownvalue.Int64Exact(30000)),
+				expectValue(queueAddress, "max_tries", knownvalue.Int64Exact(3)), expectValue(queueAddress, "lease_ms", knownvalue.Int64Exact(30000)),
 			},
 		},
-		{ResourceName: mails, ImportState: true, ImportStateId: "grouped@mails", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
+		{ResourceName: queueAddress, ImportState: true, ImportStateId: "grouped@mails", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
 	}})
 }

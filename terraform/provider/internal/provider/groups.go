@@ -1,3 +1,5 @@
+// Code shared by consumer groups and work queues, which the API treats as groups.
+
 package provider
 
 import (
@@ -23,13 +25,11 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// Consumer groups and work queues are both groups of a stream, with what is here in common.
-
 // scopes maps the values of the scope attribute.
 var scopes = map[string]v1.GroupScope{"region": v1.GroupScope_GROUP_SCOPE_REGION, "global": v1.GroupScope_GROUP_SCOPE_GLOBAL}
 
-// GroupPlace has the attributes that groups and queues share. It is exported for the framework, which fills in its fields.
-type GroupPlace struct {
+// GroupFields has the attributes that groups and queues share. It is exported for the framework, which fills in its fields.
+type GroupFields struct {
 	Tenant              types.String `tfsdk:"tenant"`
 	Stream              types.String `tfsdk:"stream"`
 	Name                types.String `tfsdk:"name"`
@@ -40,8 +40,8 @@ type GroupPlace struct {
 	EffectiveProtection types.Bool   `tfsdk:"effective_deletion_protection"`
 }
 
-// showScope copies the scope and the region from the cluster's answer.
-func (p *GroupPlace) showScope(group *v1.Group) {
+// setScopeFrom copies the scope and the region from the cluster's response.
+func (p *GroupFields) setScopeFrom(group *v1.Group) {
 	p.Scope, p.Region = types.StringValue("region"), types.StringValue(group.GetActiveRegion())
 	if group.GetScope() == v1.GroupScope_GROUP_SCOPE_GLOBAL {
 		p.Scope, p.Region = types.StringValue("global"), types.StringNull()
@@ -54,44 +54,44 @@ type groupIdentity struct {
 	Name   types.String `tfsdk:"name"`
 }
 
-func (p *GroupPlace) identity() groupIdentity { return groupIdentity{p.Tenant, p.Stream, p.Name} }
+func (p *GroupFields) identity() groupIdentity { return groupIdentity{p.Tenant, p.Stream, p.Name} }
 
-// title is how people name it, and how it is imported.
-func (p *GroupPlace) title() string {
+// title returns TENANT/STREAM@NAME, which is used in messages and as the import ID.
+func (p *GroupFields) title() string {
 	return p.Tenant.ValueString() + "/" + p.Stream.ValueString() + "@" + p.Name.ValueString()
 }
 
-func (p *GroupPlace) ref() *v1.StreamRef {
+func (p *GroupFields) ref() *v1.StreamRef {
 	return &v1.StreamRef{Tenant: p.Tenant.ValueString(), Stream: p.Stream.ValueString()}
 }
 
-var groupBlame = blame{
+var groupErrorPaths = errorPaths{
 	"BAD_NAME": path.Root("name"), "STREAM_NOT_FOUND": path.Root("stream"), "TENANT_NOT_FOUND": path.Root("tenant"), "BAD_CURSOR": path.Root("start"),
 }
 
-// placeAttributes are those of GroupPlace, with what is the kind's own.
-func placeAttributes(kind string, own map[string]schema.Attribute) map[string]schema.Attribute {
-	kept := stringplanmodifier.UseStateForUnknown()
-	anew := replacedBecause("The new " + kind + " does not inherit the committed positions of the old one.")
-	own["tenant"] = schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{kept, anew},
-		Validators: []validator.String{isName{"tenant"}}, MarkdownDescription: "Tenant of the stream. Defaults to the provider's tenant. Changing it replaces the " + kind + "."}
-	own["stream"] = schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{anew}, Validators: []validator.String{isName{"stream"}},
+// groupAttributes adds the attributes of GroupFields to those specific to a group or queue.
+func groupAttributes(kind string, attributes map[string]schema.Attribute) map[string]schema.Attribute {
+	useState := stringplanmodifier.UseStateForUnknown()
+	replace := replaceWithWarning("The new " + kind + " does not inherit the committed positions of the old one.")
+	attributes["tenant"] = schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{useState, replace},
+		Validators: []validator.String{nameValidator{"tenant"}}, MarkdownDescription: "Tenant of the stream. Defaults to the provider's tenant. Changing it replaces the " + kind + "."}
+	attributes["stream"] = schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{replace}, Validators: []validator.String{nameValidator{"stream"}},
 		MarkdownDescription: "Name of the stream to consume. Changing it replaces the " + kind + "."}
-	own["name"] = schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{anew}, Validators: []validator.String{isName{kind}},
+	attributes["name"] = schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{replace}, Validators: []validator.String{nameValidator{kind}},
 		MarkdownDescription: "Name, unique among the stream's groups and queues. Changing it replaces the " + kind + "."}
-	own["scope"] = schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("region"),
+	attributes["scope"] = schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("region"),
 		Validators: []validator.String{stringvalidator.OneOf("region", "global")},
 		MarkdownDescription: "With `region` (the default), each region consumes the stream independently. With `global`, all regions share the work. " +
 			"Changing to `global` keeps the committed positions; changing back replaces the " + kind + "."}
-	own["region"] = schema.StringAttribute{Computed: true, PlanModifiers: []planmodifier.String{kept},
+	attributes["region"] = schema.StringAttribute{Computed: true, PlanModifiers: []planmodifier.String{useState},
 		MarkdownDescription: "Region that the group or queue belongs to, which is the region that the provider connects to. Null if the scope is `global`."}
-	own["deletion_protection"] = schema.BoolAttribute{Optional: true,
+	attributes["deletion_protection"] = schema.BoolAttribute{Optional: true,
 		MarkdownDescription: "Whether Terraform and the cluster refuse to delete the " + kind + ". If unset, the cluster protects a new one, and Terraform " +
 			"deletes it only if it has no committed positions. To delete it in any case, set this to `false` and apply first. " +
 			"For one that already exists, the cluster enforces protection only after you set this explicitly."}
-	own["effective_deletion_protection"] = schema.BoolAttribute{Computed: true,
+	attributes["effective_deletion_protection"] = schema.BoolAttribute{Computed: true,
 		MarkdownDescription: "Whether the cluster refuses to delete the group or queue, and its stream. Always `false` while any node runs version 0.2.0 or older."}
-	return own
+	return attributes
 }
 
 func groupIdentitySchema() identityschema.Schema {
@@ -102,163 +102,165 @@ func groupIdentitySchema() identityschema.Schema {
 	}}
 }
 
-// settleTenant fills in the provider's tenant where the configuration names none.
-func (w *world) settleTenant(ctx context.Context, at *GroupPlace, diags *diag.Diagnostics) bool {
-	if !at.Tenant.IsUnknown() && !at.Tenant.IsNull() {
+// resolveTenant fills in the provider's tenant if the configuration sets none.
+func (c *clusterClient) resolveTenant(ctx context.Context, fields *GroupFields, diags *diag.Diagnostics) bool {
+	if !fields.Tenant.IsUnknown() && !fields.Tenant.IsNull() {
 		return true
 	}
-	tenant, err := w.tenant(ctx)
+	tenant, err := c.tenant(ctx)
 	if err != nil {
-		diags.AddAttributeError(path.Root("tenant"), "Cannot determine the stream's tenant", words(err))
+		diags.AddAttributeError(path.Root("tenant"), "Cannot determine the stream's tenant", errorDetail(err))
 		return false
 	}
-	at.Tenant = types.StringValue(tenant)
+	fields.Tenant = types.StringValue(tenant)
 	return true
 }
 
-// group reads a group, as the region that answers has it; nil: there is none.
-func (w *world) group(ctx context.Context, at *GroupPlace) (*v1.Group, error) {
-	answer, err := w.groups.GetGroup(ctx, &v1.GetGroupRequest{Stream: at.ref(), Group: at.Name.ValueString()})
-	if isGone(err) {
+// group fetches a group from the connected region. It returns nil if the group does not exist.
+func (c *clusterClient) group(ctx context.Context, fields *GroupFields) (*v1.Group, error) {
+	response, err := c.groups.GetGroup(ctx, &v1.GetGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString()})
+	if isNotFound(err) {
 		return nil, nil
 	}
-	return answer.GetGroup(), err
+	return response.GetGroup(), err
 }
 
-func isGone(err error) bool {
-	return is(err, "GROUP_NOT_FOUND") || is(err, "STREAM_NOT_FOUND") || is(err, "TENANT_NOT_FOUND")
+func isNotFound(err error) bool {
+	return hasReason(err, "GROUP_NOT_FOUND") || hasReason(err, "STREAM_NOT_FOUND") || hasReason(err, "TENANT_NOT_FOUND")
 }
 
-// asksIts makes sure that the region is asked that has the group: another one may have somebody else's of the same name, or none.
-func (w *world) asksIts(ctx context.Context, at *GroupPlace, diags *diag.Diagnostics) bool {
-	if at.Region.IsNull() || at.Region.IsUnknown() {
+// checkRegion reports an error unless the provider is connected to the group's region. Another region may have an unrelated group with
+// the same name, or none.
+func (c *clusterClient) checkRegion(ctx context.Context, fields *GroupFields, diags *diag.Diagnostics) bool {
+	if fields.Region.IsNull() || fields.Region.IsUnknown() {
 		return true
 	}
-	topology, err := w.cluster.GetTopology(ctx, &v1.GetTopologyRequest{})
+	topology, err := c.cluster.GetTopology(ctx, &v1.GetTopologyRequest{})
 	if err != nil {
 		report(diags, "Cannot determine which region the provider is connected to", err, nil)
 		return false
 	}
-	if own := at.Region.ValueString(); topology.GetRegion() != own {
-		diags.AddError(fmt.Sprintf("%s is in region %s, but the provider is connected to %s", at.title(), own, topology.GetRegion()),
+	if attributes := fields.Region.ValueString(); topology.GetRegion() != attributes {
+		diags.AddError(fmt.Sprintf("%s is in region %s, but the provider is connected to %s", fields.title(), attributes, topology.GetRegion()),
 			fmt.Sprintf("Each region has its own groups and queues. In the provider block, list only nodes of region %s in `endpoints`, or set `region`. "+
 				"To manage several regions, use one provider block with an `alias` for each.\n\n"+
-				"If region %s is permanently lost, remove its resources from the state with `terraform state rm`.", own, own))
+				"If region %s is permanently lost, remove its resources from the state with `terraform state rm`.", attributes, attributes))
 		return false
 	}
 	return true
 }
 
-// makeGlobal makes a regional group or queue global. It keeps its positions.
-func (w *world) makeGlobal(ctx context.Context, at *GroupPlace, diags *diag.Diagnostics) bool {
-	_, err := w.groups.UpdateGroup(ctx, &v1.UpdateGroupRequest{Stream: at.ref(), Group: at.Name.ValueString(), Scope: v1.GroupScope_GROUP_SCOPE_GLOBAL})
+// makeGlobal makes a regional group or queue global, preserving its positions.
+func (c *clusterClient) makeGlobal(ctx context.Context, fields *GroupFields, diags *diag.Diagnostics) bool {
+	_, err := c.groups.UpdateGroup(ctx, &v1.UpdateGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString(), Scope: v1.GroupScope_GROUP_SCOPE_GLOBAL})
 	if err != nil {
-		report(diags, at.title()+" was not changed to global scope", err, groupBlame)
+		report(diags, fields.title()+" was not changed to global scope", err, groupErrorPaths)
 		return false
 	}
-	at.Scope, at.Region = types.StringValue("global"), types.StringNull()
+	fields.Scope, fields.Region = types.StringValue("global"), types.StringNull()
 	return true
 }
 
-// removeGroup deletes a group or a queue, if it is still there.
-func (m *managed) removeGroup(ctx context.Context, at *GroupPlace, private notes, diags *diag.Diagnostics) {
-	if !m.isHere(ctx, private, diags) || !m.asksIts(ctx, at, diags) {
+// removeGroup deletes a group or queue, if it still exists.
+func (m *baseResource) removeGroup(ctx context.Context, fields *GroupFields, private privateState, diags *diag.Diagnostics) {
+	if !m.checkCluster(ctx, private, diags) || !m.checkRegion(ctx, fields, diags) {
 		return
 	}
-	may, mustUnprotect := m.mayDelete(ctx, at, private, diags)
-	if !may {
+	allowed, mustUnprotect := m.checkDeletable(ctx, fields, private, diags)
+	if !allowed {
 		return
 	}
 	var err error
 	if mustUnprotect {
-		err = m.setProtection(ctx, at, false)
+		err = m.setProtection(ctx, fields, false)
 	}
 	if err == nil {
-		_, err = m.groups.DeleteGroup(ctx, &v1.DeleteGroupRequest{Stream: at.ref(), Group: at.Name.ValueString()})
+		_, err = m.groups.DeleteGroup(ctx, &v1.DeleteGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString()})
 	}
-	if err != nil && !isGone(err) {
+	if err != nil && !isNotFound(err) {
 		if mustUnprotect {
-			// It stays, for example because it has members. The next refresh shows whether this worked.
-			_ = m.setProtection(ctx, at, true)
+			// The deletion failed, for example because the group has members, so protect it again. The next refresh shows whether that worked.
+			_ = m.setProtection(ctx, fields, true)
 		}
-		report(diags, at.title()+" was not deleted", err, groupBlame)
+		report(diags, fields.title()+" was not deleted", err, groupErrorPaths)
 	}
 }
 
-// importGroup reads TENANT/STREAM@NAME, or STREAM@NAME alone.
-func (m *managed) importGroup(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	var wanted groupIdentity
+// importGroup imports a group or queue by identity, or by the ID TENANT/STREAM@NAME or STREAM@NAME.
+func (m *baseResource) importGroup(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
+	var identity groupIdentity
 	if req.ID == "" {
-		if !into(&resp.Diagnostics, req.Identity.Get(ctx, &wanted)) {
+		if !appendOK(&resp.Diagnostics, req.Identity.Get(ctx, &identity)) {
 			return
 		}
 	} else {
-		stream, name, whole := strings.Cut(req.ID, "@")
-		if !whole {
+		stream, name, hasName := strings.Cut(req.ID, "@")
+		if !hasName {
 			resp.Diagnostics.AddError("Invalid import ID: expected TENANT/STREAM@NAME", fmt.Sprintf("%q contains no @. Use an ID such as shop/orders@billing or orders@billing.", req.ID))
 			return
 		}
-		if tenant, rest, apart := strings.Cut(stream, "/"); apart {
-			wanted.Tenant, stream = types.StringValue(tenant), rest
+		if tenant, rest, found := strings.Cut(stream, "/"); found {
+			identity.Tenant, stream = types.StringValue(tenant), rest
 		}
-		wanted.Stream, wanted.Name = types.StringValue(stream), types.StringValue(name)
+		identity.Stream, identity.Name = types.StringValue(stream), types.StringValue(name)
 	}
-	at := GroupPlace{Tenant: wanted.Tenant, Stream: wanted.Stream, Name: wanted.Name}
-	if !m.settleTenant(ctx, &at, &resp.Diagnostics) {
+	fields := GroupFields{Tenant: identity.Tenant, Stream: identity.Stream, Name: identity.Name}
+	if !m.resolveTenant(ctx, &fields, &resp.Diagnostics) {
 		return
 	}
-	for attribute, value := range map[string]types.String{"tenant": at.Tenant, "stream": at.Stream, "name": at.Name} {
+	for attribute, value := range map[string]types.String{"tenant": fields.Tenant, "stream": fields.Stream, "name": fields.Name} {
 		resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(attribute), value)...)
 	}
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, at.identity())...)
+	resp.Diagnostics.Append(resp.Identity.Set(ctx, fields.identity())...)
 }
 
-// placeAt is where a stream has its first events of this time or later. Only who reads is told, and this reads nothing else.
-func (w *world) placeAt(ctx context.Context, stream *v1.StreamRef, timeMs uint64) ([]byte, error) {
-	ctx, end := context.WithTimeout(ctx, w.patience)
-	defer end()
-	reading, err := w.events.Read(ctx, &v1.SubscribeStart{Stream: stream, From: &v1.SubscribeStart_TimeMs{TimeMs: timeMs}, CreditBytes: 1})
+// cursorAt returns the cursor of the first events at or after timeMs. Only a read reveals it, so this starts one and takes just the first
+// response.
+func (c *clusterClient) cursorAt(ctx context.Context, stream *v1.StreamRef, timeMs uint64) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	subscription, err := c.events.Read(ctx, &v1.SubscribeStart{Stream: stream, From: &v1.SubscribeStart_TimeMs{TimeMs: timeMs}, CreditBytes: 1})
 	if err != nil {
 		return nil, err
 	}
-	first, err := reading.Recv()
+	first, err := subscription.Recv()
 	if err != nil {
 		return nil, err
 	}
-	// Without one the queue would begin at the start.
+	// With an empty cursor, the queue would begin at the start of the stream.
 	if len(first.GetStarted().GetCursor()) == 0 {
 		return nil, errors.New("the node did not return a start position")
 	}
 	return first.GetStarted().GetCursor(), nil
 }
 
-// isStart checks where a group is to begin.
-type isStart struct{}
+// startValidator checks the start position of a group or queue.
+type startValidator struct{}
 
-func (isStart) Description(context.Context) string {
+func (startValidator) Description(context.Context) string {
 	return "`start`, `end`, a time such as `2024-03-04T12:00:00Z`, or a cursor"
 }
-func (s isStart) MarkdownDescription(ctx context.Context) string { return s.Description(ctx) }
+func (s startValidator) MarkdownDescription(ctx context.Context) string { return s.Description(ctx) }
 
-func (s isStart) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+func (s startValidator) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
 	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() {
 		return
 	}
-	if startOf(req.ConfigValue.ValueString()) == nil {
+	if parseStart(req.ConfigValue.ValueString()) == nil {
 		resp.Diagnostics.AddAttributeError(req.Path, "Invalid start position", fmt.Sprintf("%q is not %s.", req.ConfigValue.ValueString(), s.Description(ctx)))
 	}
 }
 
-// startOf reads a place in a stream; nil: it is none.
-func startOf(text string) *v1.GroupStart {
+// parseStart parses a start position. It returns nil if the text is invalid.
+func parseStart(text string) *v1.GroupStart {
 	switch text {
 	case "", "start":
 		return &v1.GroupStart{From: &v1.GroupStart_Earliest{Earliest: &v1.Earliest{}}}
 	case "end":
 		return &v1.GroupStart{From: &v1.GroupStart_Latest{Latest: &v1.Latest{}}}
 	}
-	if at, err := time.Parse(time.RFC3339, text); err == nil && at.UnixMilli() > 0 {
-		return &v1.GroupStart{From: &v1.GroupStart_TimeMs{TimeMs: uint64(at.UnixMilli())}}
+	if fields, err := time.Parse(time.RFC3339, text); err == nil && fields.UnixMilli() > 0 {
+		return &v1.GroupStart{From: &v1.GroupStart_TimeMs{TimeMs: uint64(fields.UnixMilli())}}
 	}
 	if cursor, err := meridian.Cursor(text).Bytes(); err == nil {
 		return &v1.GroupStart{From: &v1.GroupStart_Cursor{Cursor: cursor}}

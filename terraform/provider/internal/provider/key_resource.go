@@ -1,3 +1,5 @@
+// The meridian_api_key resource, including key rotation.
+
 package provider
 
 import (
@@ -23,7 +25,7 @@ import (
 )
 
 // keyResource is an API key. Its secret goes to one destination: a file, a command, or the state.
-type keyResource struct{ managed }
+type keyResource struct{ baseResource }
 
 type keyModel struct {
 	Principal    types.String `tfsdk:"principal"`
@@ -47,8 +49,8 @@ func (r *keyResource) Metadata(_ context.Context, req resource.MetadataRequest, 
 }
 
 func (r *keyResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
-	kept := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
-	lasting := []validator.String{isDuration{}}
+	useState := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
+	durationValidators := []validator.String{durationValidator{}}
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "An API key for a service account or a user. The cluster returns the secret only once, so set exactly one of `file`, `command` and " +
 			"`store_in_state` to store it. Switching between these, or changing the command, creates a new key. " +
@@ -56,7 +58,7 @@ func (r *keyResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{Required: true, MarkdownDescription: "Principal that the key authenticates as: " +
 				"`service:NAME` or `user:NAME@example.com`. Changing it replaces the key.",
-				Validators: []validator.String{isLike{goodCaller, "Invalid principal", "Use service:NAME or user:NAME@example.com."}}},
+				Validators: []validator.String{patternValidator{principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com."}}},
 			"file": schema.StringAttribute{Optional: true, MarkdownDescription: "File that the secret is written to when the key is created, readable only by " +
 				"its owner. If the file holds an older key of the same principal, it is overwritten. " +
 				"A key that the cluster does not recognise is saved with the suffix `.old`. Any other content causes an error. " +
@@ -69,14 +71,14 @@ func (r *keyResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *
 			"store_in_state": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Set to `true` to store the secret in the `secret` attribute, for use by another provider's resource. " +
 					"Anyone who can read the state can then read the key."},
-			"secret": schema.StringAttribute{Computed: true, Sensitive: true, PlanModifiers: kept, MarkdownDescription: "Secret of the key if `store_in_state` is `true`; otherwise null."},
-			"expires_in": schema.StringAttribute{Optional: true, Validators: lasting,
+			"secret": schema.StringAttribute{Computed: true, Sensitive: true, PlanModifiers: useState, MarkdownDescription: "Secret of the key if `store_in_state` is `true`; otherwise null."},
+			"expires_in": schema.StringAttribute{Optional: true, Validators: durationValidators,
 				MarkdownDescription: "Lifetime of the key, such as `90d`. By default, the key never expires. Changing it replaces the key."},
-			"renew_before": schema.StringAttribute{Optional: true, Validators: lasting,
+			"renew_before": schema.StringAttribute{Optional: true, Validators: durationValidators,
 				MarkdownDescription: "How long before expiry an apply rotates the key, such as `14d`. Defaults to the last third of the key's lifetime. " +
 					"The old key stays valid until it expires; deploy the new key before then."},
-			"id":         schema.StringAttribute{Computed: true, PlanModifiers: kept, MarkdownDescription: "ID of the key. The ID is not secret."},
-			"expires_at": schema.StringAttribute{Computed: true, PlanModifiers: kept, MarkdownDescription: "Expiry time of the key. Null if the key never expires."},
+			"id":         schema.StringAttribute{Computed: true, PlanModifiers: useState, MarkdownDescription: "ID of the key. The ID is not secret."},
+			"expires_at": schema.StringAttribute{Computed: true, PlanModifiers: useState, MarkdownDescription: "Expiry time of the key. Null if the key never expires."},
 		},
 	}
 }
@@ -87,14 +89,15 @@ func (r *keyResource) IdentitySchema(_ context.Context, _ resource.IdentitySchem
 	}}
 }
 
-// ValidateConfig requires one destination for the secret, and refuses a key that would be due for another as soon as it is made.
+// ValidateConfig requires exactly one destination for the secret, and rejects a key that would be due for rotation as soon as it is
+// created.
 func (r *keyResource) ValidateConfig(ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse) {
-	var wanted keyModel
-	if !into(&resp.Diagnostics, req.Config.Get(ctx, &wanted)) {
+	var config keyModel
+	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &config)) {
 		return
 	}
-	known, unknown := 0, wanted.File.IsUnknown() || wanted.Command.IsUnknown() || wanted.StoreInState.IsUnknown()
-	for _, isSet := range []bool{!wanted.File.IsNull(), !wanted.Command.IsNull(), wanted.StoreInState.ValueBool()} {
+	known, unknown := 0, config.File.IsUnknown() || config.Command.IsUnknown() || config.StoreInState.IsUnknown()
+	for _, isSet := range []bool{!config.File.IsNull(), !config.Command.IsNull(), config.StoreInState.ValueBool()} {
 		if isSet {
 			known++
 		}
@@ -102,32 +105,32 @@ func (r *keyResource) ValidateConfig(ctx context.Context, req resource.ValidateC
 	if known != 1 && !unknown {
 		resp.Diagnostics.AddError("The API key's secret needs exactly one destination", "Set exactly one of `file`, `command` and `store_in_state = true`.")
 	}
-	lasts, noEnd := parseDuration(wanted.ExpiresIn.ValueString())
-	early, never := parseDuration(wanted.RenewBefore.ValueString())
-	if noEnd == nil && never == nil && early >= lasts {
+	lifetime, lifetimeErr := parseDuration(config.ExpiresIn.ValueString())
+	renewBefore, renewErr := parseDuration(config.RenewBefore.ValueString())
+	if lifetimeErr == nil && renewErr == nil && renewBefore >= lifetime {
 		resp.Diagnostics.AddAttributeError(path.Root("renew_before"), "Every apply would replace this API key",
 			fmt.Sprintf("The key is valid for %s and would be rotated %s before it expires. Set renew_before to less than expires_in.",
-				wanted.ExpiresIn.ValueString(), wanted.RenewBefore.ValueString()))
+				config.ExpiresIn.ValueString(), config.RenewBefore.ValueString()))
 	}
 }
 
-// ModifyPlan has the key replaced where it must be another one, or where its time is up.
+// ModifyPlan replaces the key if an immutable attribute changes, and rotates it if it is due or its destination changes.
 func (r *keyResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	if req.Plan.Raw.IsNull() || req.State.Raw.IsNull() {
 		return
 	}
 	var state, plan keyModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	replace := func(name, why string) {
+	replace := func(name, reason string) {
 		resp.RequiresReplace.Append(path.Root(name))
-		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The API key "+state.ID.ValueString()+" will be replaced", why)
+		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The API key "+state.ID.ValueString()+" will be replaced", reason)
 	}
 	if !state.Principal.Equal(plan.Principal) {
 		replace("principal", "The principal of an API key cannot be changed.")
 	}
-	// Of one that was imported this is not known.
+	// An imported key has no destination, and its expires_in is unknown.
 	imported := state.File.IsNull() && state.Command.IsNull() && !state.StoreInState.ValueBool()
 	if !imported && !state.ExpiresIn.Equal(plan.ExpiresIn) {
 		replace("expires_in", "The expiry time of an API key cannot be changed. The old key is revoked immediately.")
@@ -144,32 +147,32 @@ func (r *keyResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanReq
 	}
 }
 
-// isDue says whether the next key is to be made.
+// isDue reports whether the key is due for rotation.
 func (m *keyModel) isDue(plan *keyModel) bool {
-	end, err := time.Parse(time.RFC3339, m.ExpiresAt.ValueString())
+	expiry, err := time.Parse(time.RFC3339, m.ExpiresAt.ValueString())
 	if err != nil {
 		return false
 	}
-	early, err := parseDuration(plan.RenewBefore.ValueString())
+	renewBefore, err := parseDuration(plan.RenewBefore.ValueString())
 	if err != nil {
-		lasts, _ := parseDuration(plan.ExpiresIn.ValueString())
-		early = lasts / 3
+		lifetime, _ := parseDuration(plan.ExpiresIn.ValueString())
+		renewBefore = lifetime / 3
 	}
-	return !time.Now().Add(early).Before(end)
+	return !time.Now().Add(renewBefore).Before(expiry)
 }
 
 func (r *keyResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan keyModel
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.make(ctx, &plan, &resp.Diagnostics) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.createKey(ctx, &plan, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, keyIdentity{plan.ID})...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// make issues a key and delivers its secret. It reports whether there is a key.
-func (r *keyResource) make(ctx context.Context, plan *keyModel, diags *diag.Diagnostics) bool {
+// createKey issues a key and delivers its secret. It reports whether it succeeded.
+func (r *keyResource) createKey(ctx context.Context, plan *keyModel, diags *diag.Diagnostics) bool {
 	plan.Secret = types.StringNull()
 	if plan.StoreInState.ValueBool() {
 		return r.deliver(ctx, plan, "store_in_state", diags, func(secret string) error {
@@ -179,25 +182,25 @@ func (r *keyResource) make(ctx context.Context, plan *keyModel, diags *diag.Diag
 	}
 	if !plan.Command.IsNull() {
 		var arguments []string
-		return into(diags, plan.Command.ElementsAs(ctx, &arguments, false)) &&
-			r.deliver(ctx, plan, "command", diags, func(secret string) error { return pipeSecret(ctx, arguments, secret, r.patience) })
+		return appendOK(diags, plan.Command.ElementsAs(ctx, &arguments, false)) &&
+			r.deliver(ctx, plan, "command", diags, func(secret string) error { return pipeSecret(ctx, arguments, secret, r.timeout) })
 	}
-	if r.isWritten(plan.File.ValueString()) {
+	if r.claimFile(plan.File.ValueString()) {
 		diags.AddAttributeError(path.Root("file"), "Two API keys use the same file",
 			"Another key was just written to "+plan.File.ValueString()+", and its secret would be overwritten. Use a separate file for each key.")
 		return false
 	}
-	// First of all the file: a key whose secret is lost would be of no use.
+	// Open the file before issuing the key, because a key whose secret is lost is useless.
 	file, err := openSecretFile(plan.File.ValueString())
 	if err != nil {
 		diags.AddAttributeError(path.Root("file"), "Cannot write the API key's secret to the file", err.Error())
 		return false
 	}
 	defer file.discard()
-	if old := keyIn(plan.File.ValueString()); old != "" {
+	if old := keyIDInFile(plan.File.ValueString()); old != "" {
 		known, err := r.keys.get(ctx, old)
 		if err != nil {
-			report(diags, "No API key was created for "+plan.Principal.ValueString(), err, keyBlame)
+			report(diags, "No API key was created for "+plan.Principal.ValueString(), err, keyErrorPaths)
 			return false
 		}
 		if known != nil && known.GetPrincipal() != plan.Principal.ValueString() {
@@ -205,16 +208,16 @@ func (r *keyResource) make(ctx context.Context, plan *keyModel, diags *diag.Diag
 				fmt.Sprintf("%s contains the key %s of %s, and its secret would be overwritten. Use a different file.", plan.File.ValueString(), old, known.GetPrincipal()))
 			return false
 		}
-		file.keepsOld = known == nil
+		file.backUpOld = known == nil
 	}
-	return r.deliver(ctx, plan, "file", diags, file.keep)
+	return r.deliver(ctx, plan, "file", diags, file.commit)
 }
 
 // deliver issues a key and hands its secret to store. A key whose secret is not stored is revoked.
 func (r *keyResource) deliver(ctx context.Context, plan *keyModel, attribute string, diags *diag.Diagnostics, store func(secret string) error) bool {
-	key, secret, err := r.issue(ctx, plan.Principal.ValueString(), plan.ExpiresIn.ValueString())
+	key, secret, err := r.issueKey(ctx, plan.Principal.ValueString(), plan.ExpiresIn.ValueString())
 	if err != nil {
-		report(diags, "No API key was created for "+plan.Principal.ValueString(), err, keyBlame)
+		report(diags, "No API key was created for "+plan.Principal.ValueString(), err, keyErrorPaths)
 		return false
 	}
 	if err := store(secret); err != nil {
@@ -222,71 +225,71 @@ func (r *keyResource) deliver(ctx context.Context, plan *keyModel, attribute str
 		r.revoke(ctx, key.GetId(), diags)
 		return false
 	}
-	plan.show(key)
+	plan.setFrom(key)
 	return true
 }
 
-// isWritten says whether a key's file was written in this run already, and takes it for this one if not.
-func (r *keyResource) isWritten(file string) bool {
-	var was bool
-	whole, err := filepath.Abs(file)
+// claimFile reserves a key file, and reports whether another key has already reserved it in this run.
+func (r *keyResource) claimFile(file string) bool {
+	var wasClaimed bool
+	absolute, err := filepath.Abs(file)
 	if err != nil {
-		whole = file
+		absolute = file
 	}
-	_ = r.oneByOne.hold("file "+whole, func(written *bool) error {
-		was, *written = *written, true
+	_ = r.locks.withLock("file "+absolute, func(written *bool) error {
+		wasClaimed, *written = *written, true
 		return nil
 	})
-	return was
+	return wasClaimed
 }
 
-var keyBlame = blame{
+var keyErrorPaths = errorPaths{
 	"BAD_NAME":         path.Root("principal"),
 	"CATALOG_REFUSED":  path.Root("principal"),
 	"INVALID_ARGUMENT": path.Root("principal"),
 }
 
-// issue makes a key. An empty `lasts` has no end.
-func (w *world) issue(ctx context.Context, principal, lasts string) (*v1.ApiKey, string, error) {
+// issueKey creates an API key and returns it with its secret. If lifetime is empty, the key never expires.
+func (c *clusterClient) issueKey(ctx context.Context, principal, lifetime string) (*v1.ApiKey, string, error) {
 	request := &v1.CreateApiKeyRequest{Principal: principal}
-	if lasts != "" {
-		span, err := parseDuration(lasts)
+	if lifetime != "" {
+		span, err := parseDuration(lifetime)
 		if err != nil {
 			return nil, "", err
 		}
 		request.ExpiresAtMs = uint64(time.Now().Add(span).UnixMilli())
 	}
-	answer, err := w.access.CreateApiKey(ctx, request)
+	response, err := c.access.CreateApiKey(ctx, request)
 	if err == nil {
-		w.keys.put(answer.GetKey().GetId(), answer.GetKey())
+		c.keys.put(response.GetKey().GetId(), response.GetKey())
 	}
-	return answer.GetKey(), answer.GetSecret(), err
+	return response.GetKey(), response.GetSecret(), err
 }
 
-// revoke ends a key; that it is gone already is no error.
-func (w *world) revoke(ctx context.Context, id string, diags *diag.Diagnostics) {
-	if _, err := w.access.RevokeApiKey(ctx, &v1.RevokeApiKeyRequest{Id: id}); err != nil {
+// revoke revokes an API key. A key that no longer exists is not an error.
+func (c *clusterClient) revoke(ctx context.Context, id string, diags *diag.Diagnostics) {
+	if _, err := c.access.RevokeApiKey(ctx, &v1.RevokeApiKeyRequest{Id: id}); err != nil {
 		report(diags, "The API key "+id+" was not revoked and is still valid", err, nil)
 		return
 	}
-	w.keys.drop(id)
+	c.keys.remove(id)
 }
 
-// show fills in what the cluster says.
-func (m *keyModel) show(key *v1.ApiKey) {
+// setFrom copies the key's attributes from the cluster's response.
+func (m *keyModel) setFrom(key *v1.ApiKey) {
 	m.ID, m.Principal = types.StringValue(key.GetId()), types.StringValue(key.GetPrincipal())
 	m.ExpiresAt = types.StringNull()
-	if end := key.GetExpiresAtMs(); end > 0 {
-		m.ExpiresAt = types.StringValue(time.UnixMilli(int64(end)).UTC().Format(time.RFC3339))
+	if expiry := key.GetExpiresAtMs(); expiry > 0 {
+		m.ExpiresAt = types.StringValue(time.UnixMilli(int64(expiry)).UTC().Format(time.RFC3339))
 	}
 }
 
 func (r *keyResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var state keyModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, keyIdentity{state.ID})...)
@@ -299,35 +302,36 @@ func (r *keyResource) Read(ctx context.Context, req resource.ReadRequest, resp *
 		resp.State.RemoveResource(ctx)
 		return
 	}
-	if other := keyIn(state.File.ValueString()); other != "" && other != key.GetId() {
+	if other := keyIDInFile(state.File.ValueString()); other != "" && other != key.GetId() {
 		resp.Diagnostics.AddWarning("The API key "+key.GetId()+" is not in its file",
 			state.File.ValueString()+" contains the key "+other+". Two configurations or blocks may be writing to this file. "+
 				"Use a separate file for each key, then apply with -replace to replace this key.")
 	}
-	state.show(key)
+	state.setFrom(key)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// stillValid is the private note of older keys that end by themselves: whoever deletes the resource means them too.
-const stillValid = "still_valid"
+// olderKeysKey is the private state key for the IDs of rotated keys, which stay valid until they expire. Deleting the resource revokes
+// them too.
+const olderKeysKey = "still_valid"
 
-// Update makes the next key when its time has come, and has the file where it is wanted.
+// Update rotates the key if the plan requires it, and otherwise moves the secret file to its configured path.
 func (r *keyResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var state, plan keyModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	if plan.ID.IsUnknown() {
 		older, diags := olderKeys(ctx, req.Private)
-		if !into(&resp.Diagnostics, diags) || !r.make(ctx, &plan, &resp.Diagnostics) {
+		if !appendOK(&resp.Diagnostics, diags) || !r.createKey(ctx, &plan, &resp.Diagnostics) {
 			return
 		}
-		note, _ := json.Marshal(append(older, state.ID.ValueString()))
-		resp.Diagnostics.Append(resp.Private.SetKey(ctx, stillValid, note)...)
+		encoded, _ := json.Marshal(append(older, state.ID.ValueString()))
+		resp.Diagnostics.Append(resp.Private.SetKey(ctx, olderKeysKey, encoded)...)
 		resp.Diagnostics.AddWarning("A new API key was created for "+plan.Principal.ValueString(),
 			fmt.Sprintf("The new key is in %s. Deploy it to the applications that use the old key, which is valid until %s.",
 				cmp.Or(plan.File.ValueString(), "your secret store"), cmp.Or(state.ExpiresAt.ValueString(), "you run `meridian api-key revoke "+state.ID.ValueString()+"`")))
@@ -342,11 +346,11 @@ func (r *keyResource) Update(ctx context.Context, req resource.UpdateRequest, re
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, keyIdentity{plan.ID})...)
 }
 
-func olderKeys(ctx context.Context, private notes) ([]string, diag.Diagnostics) {
+func olderKeys(ctx context.Context, private privateState) ([]string, diag.Diagnostics) {
 	var older []string
-	note, diags := private.GetKey(ctx, stillValid)
-	if len(note) > 0 {
-		if err := json.Unmarshal(note, &older); err != nil {
+	encoded, diags := private.GetKey(ctx, olderKeysKey)
+	if len(encoded) > 0 {
+		if err := json.Unmarshal(encoded, &older); err != nil {
 			diags.AddError("The Terraform state is corrupt", err.Error())
 		}
 	}
@@ -356,10 +360,10 @@ func olderKeys(ctx context.Context, private notes) ([]string, diag.Diagnostics) 
 func (r *keyResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state keyModel
 	older, diags := olderKeys(ctx, req.Private)
-	if !into(&resp.Diagnostics, diags) || !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, diags) || !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	for _, id := range append(older, state.ID.ValueString()) {

@@ -1,3 +1,5 @@
+// List resources for streams, tenants, service accounts, API keys and grants.
+
 package provider
 
 import (
@@ -15,7 +17,7 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// List resources find what is on the bus and not yet under Terraform, for `terraform query`.
+// List resources let `terraform query` discover resources that Terraform does not manage yet.
 type (
 	streamList  struct{ streamResource }
 	tenantList  struct{ tenantResource }
@@ -24,15 +26,15 @@ type (
 	grantList   struct{ grantResource }
 )
 
-// found is one row as Terraform shows it.
-type found struct{ identity, model any }
+// listItem is one result of a list resource.
+type listItem struct{ identity, model any }
 
-// push gives Terraform the rows, in the order of their keys.
-func push[V any](ctx context.Context, req list.ListRequest, stream *list.ListResultsStream, rows *rows[V], show func(V) (found, diag.Diagnostics)) {
+// streamResults sends the rows to Terraform, sorted by key.
+func streamResults[V any](ctx context.Context, req list.ListRequest, stream *list.ListResultsStream, rows *listCache[V], convert func(V) (listItem, diag.Diagnostics)) {
 	all, err := rows.all(ctx)
 	if err != nil {
 		var diags diag.Diagnostics
-		report(&diags, "Cannot list the resources", err, streamBlame)
+		report(&diags, "Cannot list the resources", err, streamErrorPaths)
 		stream.Results = list.ListResultsStreamDiagnostics(diags)
 		return
 	}
@@ -42,7 +44,7 @@ func push[V any](ctx context.Context, req list.ListRequest, stream *list.ListRes
 				return
 			}
 			result := req.NewListResult(ctx)
-			row, diags := show(all[key])
+			row, diags := convert(all[key])
 			result.DisplayName = key
 			result.Diagnostics.Append(diags...)
 			result.Diagnostics.Append(result.Identity.Set(ctx, row.identity)...)
@@ -58,17 +60,17 @@ func push[V any](ctx context.Context, req list.ListRequest, stream *list.ListRes
 
 func (l *streamList) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
 	resp.Schema = schema.Schema{MarkdownDescription: "Lists the streams of a tenant.", Attributes: map[string]schema.Attribute{
-		"tenant": schema.StringAttribute{Optional: true, Validators: []validator.String{isName{"tenant"}},
+		"tenant": schema.StringAttribute{Optional: true, Validators: []validator.String{nameValidator{"tenant"}},
 			MarkdownDescription: "Tenant whose streams are listed. Defaults to the provider's tenant."},
 	}}
 }
 
 func (l *streamList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	var wanted struct {
+	var config struct {
 		Tenant types.String `tfsdk:"tenant"`
 	}
-	diags := req.Config.Get(ctx, &wanted)
-	tenant := wanted.Tenant.ValueString()
+	diags := req.Config.Get(ctx, &config)
+	tenant := config.Tenant.ValueString()
 	if tenant == "" && !diags.HasError() {
 		var err error
 		if tenant, err = l.tenant(ctx); err != nil {
@@ -79,10 +81,10 @@ func (l *streamList) List(ctx context.Context, req list.ListRequest, stream *lis
 		stream.Results = list.ListResultsStreamDiagnostics(diags)
 		return
 	}
-	push(ctx, req, stream, l.streamsOf(tenant), func(row *v1.Stream) (found, diag.Diagnostics) {
+	streamResults(ctx, req, stream, l.streamsOf(tenant), func(row *v1.Stream) (listItem, diag.Diagnostics) {
 		model := streamModel{Labels: types.MapNull(types.StringType)}
-		diags := model.show(ctx, row)
-		return found{identity: model.identity(), model: &model}, diags
+		diags := model.setFrom(ctx, row)
+		return listItem{identity: model.identity(), model: &model}, diags
 	})
 }
 
@@ -91,9 +93,9 @@ func (l *tenantList) ListResourceConfigSchema(_ context.Context, _ list.ListReso
 }
 
 func (l *tenantList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	push(ctx, req, stream, l.tenants, func(row *v1.Tenant) (found, diag.Diagnostics) {
+	streamResults(ctx, req, stream, l.tenants, func(row *v1.Tenant) (listItem, diag.Diagnostics) {
 		model := tenantModel{Name: types.StringValue(row.GetName())}
-		return found{identity: tenantIdentity{model.Name}, model: &model}, nil
+		return listItem{identity: tenantIdentity{model.Name}, model: &model}, nil
 	})
 }
 
@@ -102,13 +104,13 @@ func (l *accountList) ListResourceConfigSchema(_ context.Context, _ list.ListRes
 }
 
 func (l *accountList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	push(ctx, req, stream, l.accounts, func(row *v1.ServiceAccount) (found, diag.Diagnostics) {
+	streamResults(ctx, req, stream, l.accounts, func(row *v1.ServiceAccount) (listItem, diag.Diagnostics) {
 		var diags diag.Diagnostics
 		model := accountOf(row)
 		if err := l.readHome(ctx, model); err != nil {
 			report(&diags, "The home tenant of "+row.GetName()+" could not be read", err, nil)
 		}
-		return found{identity: accountIdentity{model.Name}, model: model}, diags
+		return listItem{identity: accountIdentity{model.Name}, model: model}, diags
 	})
 }
 
@@ -117,10 +119,10 @@ func (l *keyList) ListResourceConfigSchema(_ context.Context, _ list.ListResourc
 }
 
 func (l *keyList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	push(ctx, req, stream, l.keys, func(row *v1.ApiKey) (found, diag.Diagnostics) {
+	streamResults(ctx, req, stream, l.keys, func(row *v1.ApiKey) (listItem, diag.Diagnostics) {
 		model := keyModel{Command: types.ListNull(types.StringType)}
-		model.show(row)
-		return found{identity: keyIdentity{model.ID}, model: &model}, nil
+		model.setFrom(row)
+		return listItem{identity: keyIdentity{model.ID}, model: &model}, nil
 	})
 }
 
@@ -129,11 +131,11 @@ func (l *grantList) ListResourceConfigSchema(_ context.Context, _ list.ListResou
 }
 
 func (l *grantList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	push(ctx, req, stream, l.grants, func(row *v1.Grant) (found, diag.Diagnostics) {
+	streamResults(ctx, req, stream, l.grants, func(row *v1.Grant) (listItem, diag.Diagnostics) {
 		model := grantOf(row)
-		return found{identity: model, model: model}, nil
+		return listItem{identity: model, model: model}, nil
 	})
 }
 
 var _ = []resource.ResourceWithIdentity{&streamResource{}, &groupResource{}, &queueResource{}, &tenantResource{}, &accountResource{}, &keyResource{}, &grantResource{},
-	&organisationResource{}, &quotaResource{}, &budgetResource{}, &cardResource{}}
+	&organisationResource{}, &quotaResource{}, &budgetResource{}, &rateCardResource{}}

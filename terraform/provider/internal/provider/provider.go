@@ -1,5 +1,5 @@
-// Package provider maps what is on the bus to Terraform: streams, consumer groups, work queues, tenants, service accounts, API keys, grants,
-// organisations, quotas, budgets and rate cards.
+// Package provider manages Meridian's resources with Terraform: streams, consumer groups, work queues, tenants, service accounts, API
+// keys, grants, organisations, quotas, budgets and rate cards.
 package provider
 
 import (
@@ -23,19 +23,19 @@ import (
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
 
-// Address is what `required_providers` calls the provider.
+// Address is the provider's source address in `required_providers`.
 const Address = "meridian.internal/meridian/meridian"
 
 const (
-	// patience is how long one call may take where the provider block does not say it: as for the command.
-	patience = 30 * time.Second
-	// greeting is how long the first answer may take then: a node that runs gives it at once.
-	greeting = 10 * time.Second
+	// defaultTimeout limits each call unless the provider block sets a timeout. The CLI has the same default.
+	defaultTimeout = 30 * time.Second
+	// defaultConnectTimeout limits the first call. It is shorter because a running node responds immediately.
+	defaultConnectTimeout = 10 * time.Second
 )
 
 type meridianProvider struct{ version string }
 
-// New makes providers of a version.
+// New returns a factory for providers that report the given version.
 func New(version string) func() provider.Provider {
 	return func() provider.Provider { return &meridianProvider{version} }
 }
@@ -83,86 +83,86 @@ func (p *meridianProvider) Schema(_ context.Context, _ provider.SchemaRequest, r
 				"`MERIDIAN_TLS_CA`."),
 			"tls_cert": text("Path of the client certificate, for authentication with mutual TLS (mTLS). Environment variable: `MERIDIAN_TLS_CERT`."),
 			"tls_key":  text("Path of the client certificate's private key. Environment variable: `MERIDIAN_TLS_KEY`."),
-			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{isDuration{}},
+			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator{}},
 				MarkdownDescription: "Timeout for each request, such as `2m`. Defaults to `30s`, and to `10s` for the first response from the cluster."},
 		},
 	}
 }
 
 func (p *meridianProvider) Configure(ctx context.Context, req provider.ConfigureRequest, resp *provider.ConfigureResponse) {
-	var said providerModel
-	resp.Diagnostics.Append(req.Config.Get(ctx, &said)...)
+	var config providerModel
+	resp.Diagnostics.Append(req.Config.Get(ctx, &config)...)
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	share := func(w *world) {
-		resp.ResourceData, resp.DataSourceData, resp.EphemeralResourceData, resp.ListResourceData = w, w, w, w
+	share := func(c *clusterClient) {
+		resp.ResourceData, resp.DataSourceData, resp.EphemeralResourceData, resp.ListResourceData = c, c, c, c
 	}
-	wait, first := patience, greeting
-	if !said.Timeout.IsNull() && !said.Timeout.IsUnknown() {
-		wait, _ = parseDuration(said.Timeout.ValueString())
-		first = wait
+	timeout, connectTimeout := defaultTimeout, defaultConnectTimeout
+	if !config.Timeout.IsNull() && !config.Timeout.IsUnknown() {
+		timeout, _ = parseDuration(config.Timeout.ValueString())
+		connectTimeout = timeout
 	}
-	// As where the same apply brings up the nodes: new resources can be planned without them.
+	// The configuration is unknown if, for example, the same apply creates the nodes. New resources can still be planned.
 	if !req.Config.Raw.IsFullyKnown() {
-		share(newWorld(unknownYet{}, wait, unknownYet{}.tenant))
+		share(newClusterClient(unconfiguredConn{}, timeout, unconfiguredConn{}.tenant))
 		return
 	}
 	var endpoints []string
-	resp.Diagnostics.Append(said.Endpoints.ElementsAs(ctx, &endpoints, false)...)
+	resp.Diagnostics.Append(config.Endpoints.ElementsAs(ctx, &endpoints, false)...)
 	connect := func(ctx context.Context) (*meridian.Client, error) {
-		ctx, cancel := context.WithTimeout(ctx, first)
+		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 		defer cancel()
 		client, err := meridian.Connect(ctx, meridian.Settings{
-			Endpoints: endpoints, Cluster: said.Cluster.ValueString(), Context: said.Context.ValueString(),
-			Region: said.Region.ValueString(), Tenant: said.Tenant.ValueString(),
-			APIKey: said.APIKey.ValueString(), APIKeyFile: said.APIKeyFile.ValueString(),
-			CAFile: said.TLSCA.ValueString(), CertFile: said.TLSCert.ValueString(), KeyFile: said.TLSKey.ValueString(),
-		}, meridian.WithRetry(wait), meridian.WithDialOptions(grpc.WithChainUnaryInterceptor(giveUpInTime)))
-		return client, elsewhere(err)
+			Endpoints: endpoints, Cluster: config.Cluster.ValueString(), Context: config.Context.ValueString(),
+			Region: config.Region.ValueString(), Tenant: config.Tenant.ValueString(),
+			APIKey: config.APIKey.ValueString(), APIKeyFile: config.APIKeyFile.ValueString(),
+			CAFile: config.TLSCA.ValueString(), CertFile: config.TLSCert.ValueString(), KeyFile: config.TLSKey.ValueString(),
+		}, meridian.WithRetry(timeout), meridian.WithDialOptions(grpc.WithChainUnaryInterceptor(failWithoutQuorum)))
+		return client, withFailoverAdvice(err)
 	}
-	if said.isSilent() {
-		// There is nothing to point at, and perhaps nothing that needs a cluster: nodes are asked whether they are ready while it is down.
-		client := later(sync.OnceValues(func() (*meridian.Client, error) {
+	if config.usesEnvironment() {
+		// Connect lazily: there is no attribute to attach an error to, and meridian_readiness must work while the cluster is down.
+		client := lazyConn(sync.OnceValues(func() (*meridian.Client, error) {
 			client, err := connect(context.WithoutCancel(ctx))
 			if err != nil {
-				err = &unreached{cause: err}
+				err = &connectError{cause: err}
 			}
 			return client, err
 		}))
-		w := newWorld(explained{client, p.version}, wait, client.tenant)
-		w.find = client
-		share(w)
+		c := newClusterClient(versionedConn{client, p.version}, timeout, client.tenant)
+		c.connect = client
+		share(c)
 		return
 	}
-	// It asks who the caller is: one clear error here, rather than one for each resource.
+	// Connecting also authenticates, so a bad setting causes one error here instead of one for each resource.
 	client, err := connect(ctx)
 	if err != nil {
-		report(&resp.Diagnostics, noCluster, err, said.blame())
+		report(&resp.Diagnostics, connectErrorSummary, err, config.errorPaths())
 		return
 	}
-	share(newWorld(explained{client, p.version}, wait, client.Tenant))
+	share(newClusterClient(versionedConn{client, p.version}, timeout, client.Tenant))
 }
 
-// isSilent says whether the provider block leaves it to the environment whom to talk to, and as whom.
-func (said *providerModel) isSilent() bool {
-	texts := []types.String{said.Cluster, said.Context, said.Region, said.APIKey, said.APIKeyFile, said.TLSCA, said.TLSCert, said.TLSKey}
-	return said.Endpoints.IsNull() && !slices.ContainsFunc(texts, func(text types.String) bool { return !text.IsNull() })
+// usesEnvironment reports whether the provider block leaves both the cluster and the credentials to the environment.
+func (config *providerModel) usesEnvironment() bool {
+	texts := []types.String{config.Cluster, config.Context, config.Region, config.APIKey, config.APIKeyFile, config.TLSCA, config.TLSCert, config.TLSKey}
+	return config.Endpoints.IsNull() && !slices.ContainsFunc(texts, func(text types.String) bool { return !text.IsNull() })
 }
 
-// blame points at what the provider block says of the key and of the nodes, if it does.
-func (said *providerModel) blame() blame {
-	at := blame{}
-	if !said.Endpoints.IsNull() {
-		at[meridian.ReasonUnreachable] = path.Root("endpoints")
+// errorPaths maps connection and authentication errors to the attributes that the provider block sets.
+func (config *providerModel) errorPaths() errorPaths {
+	paths := errorPaths{}
+	if !config.Endpoints.IsNull() {
+		paths[meridian.ReasonUnreachable] = path.Root("endpoints")
 	}
-	if !said.APIKeyFile.IsNull() {
-		at["UNAUTHENTICATED"] = path.Root("api_key_file")
+	if !config.APIKeyFile.IsNull() {
+		paths["UNAUTHENTICATED"] = path.Root("api_key_file")
 	}
-	if !said.APIKey.IsNull() {
-		at["UNAUTHENTICATED"] = path.Root("api_key")
+	if !config.APIKey.IsNull() {
+		paths["UNAUTHENTICATED"] = path.Root("api_key")
 	}
-	return at
+	return paths
 }
 
 func (p *meridianProvider) Resources(context.Context) []func() resource.Resource {
@@ -177,13 +177,13 @@ func (p *meridianProvider) Resources(context.Context) []func() resource.Resource
 		func() resource.Resource { return &organisationResource{} },
 		func() resource.Resource { return &quotaResource{} },
 		func() resource.Resource { return &budgetResource{} },
-		func() resource.Resource { return &cardResource{} },
+		func() resource.Resource { return &rateCardResource{} },
 	}
 }
 
 func (p *meridianProvider) EphemeralResources(context.Context) []func() ephemeral.EphemeralResource {
 	return []func() ephemeral.EphemeralResource{
-		func() ephemeral.EphemeralResource { return &passingKey{} },
+		func() ephemeral.EphemeralResource { return &ephemeralKey{} },
 	}
 }
 
@@ -206,19 +206,19 @@ func (p *meridianProvider) ListResources(context.Context) []func() list.ListReso
 		func() list.ListResource { return &organisationResource{} },
 		func() list.ListResource { return &quotaResource{} },
 		func() list.ListResource { return &budgetResource{} },
-		func() list.ListResource { return &cardResource{} },
+		func() list.ListResource { return &rateCardResource{} },
 	}
 }
 
-// managed is what every resource has: the world that it is in.
-type managed struct{ *world }
+// baseResource gives a resource its cluster client.
+type baseResource struct{ *clusterClient }
 
-func (m *managed) Configure(_ context.Context, req resource.ConfigureRequest, resp *resource.ConfigureResponse) {
-	m.world = enter(req.ProviderData, &resp.Diagnostics)
+func (m *baseResource) Configure(_ context.Context, req resource.ConfigureRequest, resp *resource.ConfigureResponse) {
+	m.clusterClient = clientFrom(req.ProviderData, &resp.Diagnostics)
 }
 
-// into appends diagnostics, and says whether all is well so far.
-func into(all *diag.Diagnostics, more diag.Diagnostics) bool {
+// appendOK appends diagnostics, and reports whether there is still no error.
+func appendOK(all *diag.Diagnostics, more diag.Diagnostics) bool {
 	all.Append(more...)
 	return !all.HasError()
 }

@@ -14,14 +14,14 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-func refused(t *testing.T, config, wanted string) {
+func expectApplyError(t *testing.T, config, expected string) {
 	t.Helper()
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
-		{Config: config, ExpectError: regexp.MustCompile(wanted)},
+		{Config: config, ExpectError: regexp.MustCompile(expected)},
 	}})
 }
 
-func TestAWorldThatIsGone(t *testing.T) {
+func TestUnreachableCluster(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("TF_ACC_TERRAFORM_PATH") == "" {
 		t.Skip("this machine has no terraform")
@@ -31,15 +31,15 @@ func TestAWorldThatIsGone(t *testing.T) {
 		t.Fatal(err)
 	}
 	_ = listener.Close()
-	refused(t, fmt.Sprintf("provider \"meridian\" {\n  endpoints = [\"http://%s\"]\n  timeout = \"2s\"\n}\n", listener.Addr())+
+	expectApplyError(t, fmt.Sprintf("provider \"meridian\" {\n  endpoints = [\"http://%s\"]\n  timeout = \"2s\"\n}\n", listener.Addr())+
 		"resource \"meridian_stream\" \"orders\" {\n  count = 100\n  name = \"orders-${count.index}\"\n}\n",
 		`(?s)Cannot connect or authenticate to the cluster.*endpoints += +\["http.*Check\s+that\s+a\s+node\s+is\s+running\s+at\s+that\s+address`)
 }
 
 func TestAnExpiredKey(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	key, err := w.direct().access.CreateApiKey(t.Context(), &v1.CreateApiKeyRequest{
+	c := sharedCluster(t)
+	key, err := c.direct().access.CreateApiKey(t.Context(), &v1.CreateApiKeyRequest{
 		Principal: "user:late@example.com", ExpiresAtMs: uint64(time.Now().Add(2 * time.Second).UnixMilli()),
 	})
 	if err != nil {
@@ -50,16 +50,16 @@ func TestAnExpiredKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	time.Sleep(2 * time.Second)
-	refused(t, fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  api_key_file = %q\n}\nresource \"meridian_tenant\" \"late\" {\n  name = \"late\"\n}\n", w.cluster, file),
+	expectApplyError(t, fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  api_key_file = %q\n}\nresource \"meridian_tenant\" \"late\" {\n  name = \"late\"\n}\n", c.cluster, file),
 		`(?s)api_key_file += .*has\s+expired`)
 }
 
-// Who was granted something in several tenants says which one is meant, and is told so before anything is applied.
-func TestAStreamOfOneOfSeveralTenants(t *testing.T) {
+// A principal with grants in several tenants must choose one, and gets that error at plan time.
+func TestAmbiguousTenantFailsThePlan(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	const caller = "user:several@example.com"
-	access := w.direct().access
+	access := c.direct().access
 	for _, tenant := range []string{"several-a", "several-b"} {
 		_, err := access.CreateTenant(t.Context(), &v1.CreateTenantRequest{Name: tenant})
 		if err == nil {
@@ -74,7 +74,7 @@ func TestAStreamOfOneOfSeveralTenants(t *testing.T) {
 		t.Fatal(err)
 	}
 	block := func(more string) string {
-		return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  api_key = %q\n%s}\n", w.cluster, key.GetSecret(), more)
+		return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  api_key = %q\n%s}\n", c.cluster, key.GetSecret(), more)
 	}
 	stream := "resource \"meridian_stream\" \"one\" {\n  name = \"one\"\n  deletion_protection = false\n}\n"
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{

@@ -1,3 +1,5 @@
+// Resets a queue's settings to their defaults when they are removed from the configuration.
+
 package provider
 
 import (
@@ -14,14 +16,14 @@ import (
 
 // queueSetting is an attribute that PutQueue sets.
 type queueSetting struct {
-	name             string
-	value, byDefault attr.Value
+	name                string
+	value, defaultValue attr.Value
 }
 
-func (m *queueModel) eachSetting() []queueSetting {
+func (m *queueModel) allSettings() []queueSetting {
 	deadLetters := m.defaultDeadLetters()
-	if m.DeadLetters.ValueString() == m.formerDeadLetters() {
-		deadLetters = m.formerDeadLetters()
+	if m.DeadLetters.ValueString() == m.legacyDeadLetters() {
+		deadLetters = m.legacyDeadLetters()
 	}
 	return []queueSetting{
 		{"dead_letters", m.DeadLetters, types.StringValue(deadLetters)},
@@ -37,16 +39,16 @@ func (m *queueModel) defaultDeadLetters() string {
 	return m.Stream.ValueString() + "." + strings.ReplaceAll(m.Name.ValueString(), ".", "_") + ".dead"
 }
 
-// formerDeadLetters is the default of version 0.2.0, which existing queues keep. It differs if the queue's name has a dot.
-func (m *queueModel) formerDeadLetters() string {
+// legacyDeadLetters is the default of version 0.2.0, which existing queues keep. It differs if the queue's name has a dot.
+func (m *queueModel) legacyDeadLetters() string {
 	return m.Stream.ValueString() + "." + m.Name.ValueString() + ".dead"
 }
 
-// customSettings names the settings that have another value than their default.
+// customSettings returns the names of the settings that differ from their defaults.
 func (m *queueModel) customSettings() []attr.Value {
 	names := []attr.Value{}
-	for _, setting := range m.eachSetting() {
-		if !setting.value.IsNull() && !setting.value.Equal(setting.byDefault) {
+	for _, setting := range m.allSettings() {
+		if !setting.value.IsNull() && !setting.value.Equal(setting.defaultValue) {
 			names = append(names, types.StringValue(setting.name))
 		}
 	}
@@ -57,20 +59,20 @@ func (m *queueModel) customSettings() []attr.Value {
 // or not, so managed_settings records which ones were. Private state would not do: Terraform does not save it after a plan without changes.
 func (m *queueModel) planSettings(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var config queueModel
-	if !into(&resp.Diagnostics, req.Config.Get(ctx, &config)) {
+	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &config)) {
 		return
 	}
-	// Provider 0.2.0 did not record them.
+	// Provider 0.2.0 did not record managed_settings.
 	isUnrecorded := !req.State.Raw.IsNull() && m.Managed.IsNull()
-	for _, setting := range config.eachSetting() {
-		isNamed, at := types.StringValue(setting.name).Equal, path.Root(setting.name)
+	for _, setting := range config.allSettings() {
+		isNamed, attributePath := types.StringValue(setting.name).Equal, path.Root(setting.name)
 		switch {
 		case !setting.value.IsNull():
 		case slices.ContainsFunc(m.Managed.Elements(), isNamed):
-			resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, at, setting.byDefault)...)
+			resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, attributePath, setting.defaultValue)...)
 		case isUnrecorded && slices.ContainsFunc(m.customSettings(), isNamed):
-			resp.Diagnostics.AddAttributeWarning(at, "The queue "+m.title()+" keeps its "+setting.name, fmt.Sprintf(
-				"The state was written by an older provider version, which did not record whether Terraform manages this setting. To reset it, set %s = %s.", setting.name, setting.byDefault))
+			resp.Diagnostics.AddAttributeWarning(attributePath, "The queue "+m.title()+" keeps its "+setting.name, fmt.Sprintf(
+				"The state was written by an older provider version, which did not record whether Terraform manages this setting. To reset it, set %s = %s.", setting.name, setting.defaultValue))
 		}
 	}
 	if isUnrecorded && resp.Plan.Raw.Equal(req.State.Raw) {

@@ -22,8 +22,8 @@ func TestTheStateOfAnOlderProviderPlansNoChange(t *testing.T) {
 	block := queueModel{MaxTries: types.Int64Value(3), Managed: types.SetNull(types.StringType)}
 	block.Stream, block.Name = types.StringValue("orders"), types.StringValue("mails.eu")
 	prior := block
-	// Somebody has set the lease by command.
-	prior.show(&v1.QueueSettings{LeaseMs: 60_000, MaxTries: 3, RetryAfterMs: 1000, DeadLetters: "orders.mails.eu.dead"})
+	// The lease was set with the CLI, outside Terraform.
+	prior.setFrom(&v1.QueueSettings{LeaseMs: 60_000, MaxTries: 3, RetryAfterMs: 1000, DeadLetters: "orders.mails.eu.dead"})
 	state, config := encode(prior), encode(block)
 	resp := resource.ModifyPlanResponse{Plan: tfsdk.Plan(state)}
 	queue.ModifyPlan(t.Context(), resource.ModifyPlanRequest{State: state, Plan: resp.Plan, Config: tfsdk.Config(config)}, &resp)

@@ -1,3 +1,5 @@
+// The meridian_queue resource.
+
 package provider
 
 import (
@@ -21,14 +23,14 @@ import (
 )
 
 const (
-	quarterMs = 15 * 60 * 1000
-	halfDayMs = 12 * 60 * 60 * 1000
+	maxDelayMs = 15 * 60 * 1000
+	maxLeaseMs = 12 * 60 * 60 * 1000
 )
 
-type queueResource struct{ managed }
+type queueResource struct{ baseResource }
 
 type queueModel struct {
-	GroupPlace
+	GroupFields
 	LeaseMs      types.Int64  `tfsdk:"lease_ms"`
 	MaxTries     types.Int64  `tfsdk:"max_tries"`
 	DeadLetters  types.String `tfsdk:"dead_letters"`
@@ -43,29 +45,29 @@ func (r *queueResource) Metadata(_ context.Context, req resource.MetadataRequest
 }
 
 func (r *queueResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
-	number := func(description string, least, most int64) schema.Int64Attribute {
+	number := func(description string, minimum, maximum int64) schema.Int64Attribute {
 		return schema.Int64Attribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
-			Validators: []validator.Int64{int64validator.Between(least, most)}, MarkdownDescription: description}
+			Validators: []validator.Int64{int64validator.Between(minimum, maximum)}, MarkdownDescription: description}
 	}
-	kept := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
+	useState := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A work queue. Terraform leaves settings that you never configured unchanged, and resets a setting to its default when you remove " +
 			"it. Deleting a queue discards the record of acknowledged events, but keeps its dead-letter stream. " +
 			"Deletion fails while workers hold leases on events. Import it by the ID `TENANT/STREAM@NAME` or `STREAM@NAME`.",
-		Attributes: placeAttributes("queue", map[string]schema.Attribute{
-			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{isStart{}},
+		Attributes: groupAttributes("queue", map[string]schema.Attribute{
+			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{startValidator{}},
 				MarkdownDescription: "Position at which a new queue starts reading: `start` (the default), `end`, a time such as `2024-03-04T12:00:00Z`, or a " +
 					"cursor. It has no effect on an existing queue; use `meridian queue reset` for that."},
 			"lease_ms": number("Lease duration in milliseconds: how long a worker holds an event unless it settles the event or extends the lease. "+
-				"From 1 s to 12 h; defaults to 30 s.", 1000, halfDayMs),
+				"From 1 s to 12 h; defaults to 30 s.", 1000, maxLeaseMs),
 			"max_tries": number("Maximum number of delivery attempts before an event moves to the dead-letter queue. From 1 to 1,000; defaults to 5.", 1, 1000),
-			"dead_letters": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: kept, Validators: []validator.String{isName{"stream"}},
+			"dead_letters": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: useState, Validators: []validator.String{nameValidator{"stream"}},
 				MarkdownDescription: "Name of the dead-letter stream, which is created if it does not exist. Defaults to `STREAM.NAME.dead`. " +
 					"To use another stream, you need permission to publish to it."},
 			"ordered_by_key": schema.BoolAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Bool{boolplanmodifier.UseStateForUnknown()},
 				MarkdownDescription: "Whether events with the same key are delivered one at a time, in order."},
-			"retry_after_ms": number("Delay before the first retry of an event, in milliseconds. The delay doubles with each retry, up to 15 min. Defaults to 1 s.", 1, quarterMs),
-			"delay_ms":       number("Delay between storing an event and delivering it, in milliseconds. At most 15 min.", 0, quarterMs),
+			"retry_after_ms": number("Delay before the first retry of an event, in milliseconds. The delay doubles with each retry, up to 15 min. Defaults to 1 s.", 1, maxDelayMs),
+			"delay_ms":       number("Delay between storing an event and delivering it, in milliseconds. At most 15 min.", 0, maxDelayMs),
 			"managed_settings": schema.SetAttribute{Computed: true, ElementType: types.StringType,
 				MarkdownDescription: "Settings that Terraform resets when you remove them from the configuration. " +
 					"These are the settings that you configured, or imported with a non-default value."},
@@ -77,23 +79,23 @@ func (r *queueResource) IdentitySchema(_ context.Context, _ resource.IdentitySch
 	resp.IdentitySchema = groupIdentitySchema()
 }
 
-// ModifyPlan protects the positions, plans a change of scope, and resets removed settings.
+// ModifyPlan protects the committed positions, plans a change of scope, and resets removed settings.
 func (r *queueResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan queueModel
 	if !readChange(ctx, req, &state, &plan, &resp.Diagnostics) {
 		return
 	}
-	r.planGroup(ctx, req, &state.GroupPlace, &plan.GroupPlace, resp)
+	r.planGroup(ctx, req, &state.GroupFields, &plan.GroupFields, resp)
 	if !req.Plan.Raw.IsNull() {
 		state.planSettings(ctx, req, resp)
 	}
 }
 
-// settings are what is configured, or was known; the cluster fills in the rest. current are those of the queue, if it exists.
+// settings returns the configured or previously read settings; the cluster fills in the rest. current is nil for a new queue.
 func (m *queueModel) settings(current *v1.QueueSettings) *v1.QueueSettings {
 	deadLetters := m.DeadLetters.ValueString()
-	if deadLetters == m.formerDeadLetters() && (deadLetters == m.defaultDeadLetters() || deadLetters == current.GetDeadLetters()) {
-		// Whoever names a stream must be allowed to publish there, and this one needs no name.
+	if deadLetters == m.legacyDeadLetters() && (deadLetters == m.defaultDeadLetters() || deadLetters == current.GetDeadLetters()) {
+		// Naming a dead-letter stream requires permission to publish to it, so leave the default one unnamed.
 		deadLetters = ""
 	}
 	return &v1.QueueSettings{
@@ -102,116 +104,116 @@ func (m *queueModel) settings(current *v1.QueueSettings) *v1.QueueSettings {
 	}
 }
 
-// show fills in what the cluster says.
-func (m *queueModel) show(settings *v1.QueueSettings) {
+// setFrom copies the queue's settings from the cluster's response.
+func (m *queueModel) setFrom(settings *v1.QueueSettings) {
 	m.LeaseMs, m.MaxTries = types.Int64Value(int64(settings.GetLeaseMs())), types.Int64Value(int64(settings.GetMaxTries()))
 	m.DeadLetters, m.OrderedByKey = types.StringValue(settings.GetDeadLetters()), types.BoolValue(settings.GetOrderedByKey())
 	m.RetryAfterMs, m.DelayMs = types.Int64Value(int64(settings.GetRetryAfterMs())), types.Int64Value(int64(settings.GetDelayMs()))
 }
 
-// begin says where a new queue begins: the call takes a cursor, and no time.
-func (r *queueResource) begin(ctx context.Context, put *v1.PutQueueRequest, start *v1.GroupStart) (err error) {
+// setStart sets a new queue's start position. PutQueue accepts no time, so a time is resolved to a cursor.
+func (r *queueResource) setStart(ctx context.Context, put *v1.PutQueueRequest, start *v1.GroupStart) (err error) {
 	switch from := start.GetFrom().(type) {
 	case *v1.GroupStart_Latest:
 		put.StartLatest = true
 	case *v1.GroupStart_Cursor:
 		put.StartCursor = from.Cursor
 	case *v1.GroupStart_TimeMs:
-		put.StartCursor, err = r.placeAt(ctx, put.GetStream(), from.TimeMs)
+		put.StartCursor, err = r.cursorAt(ctx, put.GetStream(), from.TimeMs)
 	}
 	return err
 }
 
 func (r *queueResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan queueModel
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.settleTenant(ctx, &plan.GroupPlace, &resp.Diagnostics) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.GroupFields, &resp.Diagnostics) {
 		return
 	}
 	put := &v1.PutQueueRequest{Stream: plan.ref(), Group: plan.Name.ValueString(), Settings: plan.settings(nil)}
-	var there, made *v1.Group
-	err := r.oneByOne.hold("group "+plan.title(), func(*bool) (err error) {
-		// The call would change one that workers may be at.
-		if there, err = r.group(ctx, &plan.GroupPlace); err != nil || there != nil {
+	var existing, created *v1.Group
+	err := r.locks.withLock("group "+plan.title(), func(*bool) (err error) {
+		// PutQueue would silently change an existing queue that workers may be using.
+		if existing, err = r.group(ctx, &plan.GroupFields); err != nil || existing != nil {
 			return err
 		}
-		if err = r.begin(ctx, put, startOf(plan.Start.ValueString())); err != nil {
+		if err = r.setStart(ctx, put, parseStart(plan.Start.ValueString())); err != nil {
 			return err
 		}
 		if _, err = r.queues.PutQueue(ctx, put); err != nil {
 			return err
 		}
-		if made, err = r.group(ctx, &plan.GroupPlace); err == nil && made == nil {
+		if created, err = r.group(ctx, &plan.GroupFields); err == nil && created == nil {
 			err = fmt.Errorf("another client deleted the queue immediately after its creation, or a different region responded")
 		}
 		return err
 	})
-	if there != nil {
+	if existing != nil {
 		resp.Diagnostics.AddAttributeError(path.Root("name"), "A group or queue named "+plan.title()+" already exists",
 			"Workers may be using it. "+howToImport("meridian_queue", plan.title()))
 		return
 	}
 	if err != nil {
-		report(&resp.Diagnostics, "The queue "+plan.title()+" was not created", err, groupBlame)
+		report(&resp.Diagnostics, "The queue "+plan.title()+" was not created", err, groupErrorPaths)
 		return
 	}
 	isGlobal := plan.Scope.ValueString() == "global"
-	plan.showScope(made)
+	plan.setScopeFrom(created)
 	if isGlobal {
-		// If this fails, the state has the regional queue, tainted.
-		r.makeGlobal(ctx, &plan.GroupPlace, &resp.Diagnostics)
+		// If this fails, the state records a tainted regional queue.
+		r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics)
 	}
-	r.applyProtection(ctx, false, &plan.GroupPlace, resp.Private, &resp.Diagnostics)
-	plan.show(made.GetQueue())
+	r.applyProtection(ctx, false, &plan.GroupFields, resp.Private, &resp.Diagnostics)
+	plan.setFrom(created.GetQueue())
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, plan.identity())...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func (r *queueResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var state queueModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !r.isHere(ctx, req.Private, &resp.Diagnostics) ||
-		!r.asksIts(ctx, &state.GroupPlace, &resp.Diagnostics) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !r.checkCluster(ctx, req.Private, &resp.Diagnostics) ||
+		!r.checkRegion(ctx, &state.GroupFields, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, state.identity())...)
-	group, isThere := r.queue(ctx, &state.GroupPlace, "could not be read", &resp.Diagnostics)
-	if !isThere {
+	group, exists := r.queue(ctx, &state.GroupFields, "could not be read", &resp.Diagnostics)
+	if !exists {
 		if !resp.Diagnostics.HasError() {
 			resp.State.RemoveResource(ctx)
 		}
 		return
 	}
-	state.showScope(group)
+	state.setScopeFrom(group)
 	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
 	isImported := state.LeaseMs.IsNull()
-	state.show(group.GetQueue())
+	state.setFrom(group.GetQueue())
 	if isImported {
 		state.Managed = types.SetValueMust(types.StringType, state.customSettings())
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// queue reads a group that must be a queue, if it is there.
-func (r *queueResource) queue(ctx context.Context, at *GroupPlace, what string, diags *diag.Diagnostics) (*v1.Group, bool) {
-	group, err := r.group(ctx, at)
+// queue fetches a queue and reports whether it exists. A consumer group with that name is an error.
+func (r *queueResource) queue(ctx context.Context, fields *GroupFields, failure string, diags *diag.Diagnostics) (*v1.Group, bool) {
+	group, err := r.group(ctx, fields)
 	if err != nil {
-		report(diags, "The queue "+at.title()+" "+what, err, groupBlame)
+		report(diags, "The queue "+fields.title()+" "+failure, err, groupErrorPaths)
 	} else if group != nil && group.GetQueue() == nil {
-		diags.AddError(at.title()+" is a consumer group", "Use a `meridian_consumer_group` resource instead.")
+		diags.AddError(fields.title()+" is a consumer group", "Use a `meridian_consumer_group` resource instead.")
 	}
 	return group, group != nil && !diags.HasError()
 }
 
 func (r *queueResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var state, plan queueModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) ||
-		!r.isHere(ctx, req.Private, &resp.Diagnostics) || !r.asksIts(ctx, &state.GroupPlace, &resp.Diagnostics) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) ||
+		!r.checkCluster(ctx, req.Private, &resp.Diagnostics) || !r.checkRegion(ctx, &state.GroupFields, &resp.Diagnostics) {
 		return
 	}
-	// The call would make a new one, from the start of the stream.
-	now, isThere := r.queue(ctx, &plan.GroupPlace, "was not changed", &resp.Diagnostics)
-	if !isThere {
+	// PutQueue would recreate a deleted queue, at the start of the stream.
+	current, exists := r.queue(ctx, &plan.GroupFields, "was not changed", &resp.Diagnostics)
+	if !exists {
 		if !resp.Diagnostics.HasError() {
 			resp.Diagnostics.AddError("The queue "+plan.title()+" was not changed", "The queue was deleted after the plan was created. "+
 				"Plan and apply again to recreate it.")
@@ -219,19 +221,19 @@ func (r *queueResource) Update(ctx context.Context, req resource.UpdateRequest, 
 		return
 	}
 	// A global queue accepts settings only in its active region, so they are sent only if they have changed.
-	if settings := plan.settings(now.GetQueue()); !proto.Equal(settings, state.settings(now.GetQueue())) {
-		answer, err := r.queues.PutQueue(ctx, &v1.PutQueueRequest{Stream: plan.ref(), Group: plan.Name.ValueString(), Settings: settings})
+	if settings := plan.settings(current.GetQueue()); !proto.Equal(settings, state.settings(current.GetQueue())) {
+		response, err := r.queues.PutQueue(ctx, &v1.PutQueueRequest{Stream: plan.ref(), Group: plan.Name.ValueString(), Settings: settings})
 		if err != nil {
-			report(&resp.Diagnostics, "The queue "+plan.title()+" was not changed", err, groupBlame)
+			report(&resp.Diagnostics, "The queue "+plan.title()+" was not changed", err, groupErrorPaths)
 			return
 		}
-		plan.show(answer.GetSettings())
+		plan.setFrom(response.GetSettings())
 	}
-	if scopes[plan.Scope.ValueString()] == v1.GroupScope_GROUP_SCOPE_GLOBAL && now.GetScope() != v1.GroupScope_GROUP_SCOPE_GLOBAL &&
-		!r.makeGlobal(ctx, &plan.GroupPlace, &resp.Diagnostics) {
+	if scopes[plan.Scope.ValueString()] == v1.GroupScope_GROUP_SCOPE_GLOBAL && current.GetScope() != v1.GroupScope_GROUP_SCOPE_GLOBAL &&
+		!r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics) {
 		return
 	}
-	if !r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupPlace, resp.Private, &resp.Diagnostics) {
+	if !r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupFields, resp.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -240,8 +242,8 @@ func (r *queueResource) Update(ctx context.Context, req resource.UpdateRequest, 
 
 func (r *queueResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state queueModel
-	if into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		r.removeGroup(ctx, &state.GroupPlace, req.Private, &resp.Diagnostics)
+	if appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+		r.removeGroup(ctx, &state.GroupFields, req.Private, &resp.Diagnostics)
 	}
 }
 

@@ -1,3 +1,5 @@
+// The meridian_quota resource.
+
 package provider
 
 import (
@@ -18,10 +20,10 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// tenantPrefix is what the subject of a tenant's quota begins with.
+// tenantPrefix is the prefix of the subject of a tenant's quota.
 const tenantPrefix = "tenant:"
 
-type quotaResource = termResource[quotaModel, v1.Quota, *quotaModel]
+type quotaResource = billingResource[quotaModel, v1.Quota, *quotaModel]
 
 type quotaModel struct {
 	Tenant      types.String `tfsdk:"tenant"`
@@ -36,7 +38,7 @@ type quotaModel struct {
 	Mirrored    types.Int64  `tfsdk:"mirrored_bytes"`
 }
 
-// limits pairs each of the model's with the same of a row.
+// limits maps each limit of the model to the corresponding field of a row.
 func (m *quotaModel) limits(row *v1.Quota) map[*types.Int64]**uint64 {
 	return map[*types.Int64]**uint64{
 		&m.Ingress: &row.IngressBytesPerSecond, &m.Egress: &row.EgressBytesPerSecond, &m.Requests: &row.RequestsPerSecond, &m.Connections: &row.Connections,
@@ -44,40 +46,40 @@ func (m *quotaModel) limits(row *v1.Quota) map[*types.Int64]**uint64 {
 	}
 }
 
-func (*quotaModel) kind() termKind {
-	return termKind{name: "quota", identity: []string{"subject"}, importedAs: "by the ID `tenant:NAME` or by principal", blame: blame{meridian.ReasonTenantNotFound: path.Root("tenant")}}
+func (*quotaModel) kind() billingKind {
+	return billingKind{name: "quota", identity: []string{"subject"}, importedAs: "by the ID `tenant:NAME` or by principal", errorPaths: errorPaths{meridian.ReasonTenantNotFound: path.Root("tenant")}}
 }
 
 func (*quotaModel) schema() schema.Schema {
 	limit := func(description string, more ...validator.Int64) schema.Int64Attribute {
 		return schema.Int64Attribute{Optional: true, Validators: append(more, int64validator.AtLeast(0)), MarkdownDescription: description}
 	}
-	ofTenants := func(description string) schema.Int64Attribute {
+	tenantLimit := func(description string) schema.Int64Attribute {
 		return limit("Tenants only. "+description, int64validator.ConflictsWith(path.MatchRoot("principal")))
 	}
-	replaced := []planmodifier.String{replacedBecause("The tenant or principal of a quota cannot be changed.")}
+	replaced := []planmodifier.String{replaceWithWarning("The tenant or principal of a quota cannot be changed.")}
 	return schema.Schema{
 		MarkdownDescription: "Sets all limits of a tenant or a principal. An omitted limit is unlimited, and a limit of 0 allows nothing.",
 		Attributes: map[string]schema.Attribute{
 			"tenant": schema.StringAttribute{Optional: true, PlanModifiers: replaced,
-				Validators:          []validator.String{isName{"tenant"}, stringvalidator.ExactlyOneOf(path.MatchRoot("principal"))},
+				Validators:          []validator.String{nameValidator{"tenant"}, stringvalidator.ExactlyOneOf(path.MatchRoot("principal"))},
 				MarkdownDescription: "Tenant that the quota applies to. Set either this or `principal`."},
-			"principal": schema.StringAttribute{Optional: true, PlanModifiers: replaced, Validators: []validator.String{isPrincipal},
+			"principal": schema.StringAttribute{Optional: true, PlanModifiers: replaced, Validators: []validator.String{principalValidator},
 				MarkdownDescription: "Principal that the quota applies to, across all tenants: `service:NAME` or `user:NAME@example.com`."},
 			"ingress_bytes_per_second": limit("Maximum bytes published per second in each region, measured as stored."),
 			"egress_bytes_per_second":  limit("Maximum bytes read per second in each region."),
 			"requests_per_second": limit("Maximum requests per second in each region. Each published batch, opened subscription and poll that returns " +
 				"events counts as a request."),
 			"connections":    limit("Maximum number of connections that publish or read, in each region."),
-			"streams":        ofTenants("Maximum number of streams."),
-			"partitions":     ofTenants("Maximum total number of partitions in all streams."),
-			"stored_bytes":   ofTenants("Maximum bytes stored in each region. Setting this limit enables metering permanently."),
-			"mirrored_bytes": ofTenants("Maximum total bytes mirrored between regions in a calendar month. Setting this limit enables metering permanently."),
+			"streams":        tenantLimit("Maximum number of streams."),
+			"partitions":     tenantLimit("Maximum total number of partitions in all streams."),
+			"stored_bytes":   tenantLimit("Maximum bytes stored in each region. Setting this limit enables metering permanently."),
+			"mirrored_bytes": tenantLimit("Maximum total bytes mirrored between regions in a calendar month. Setting this limit enables metering permanently."),
 		},
 	}
 }
 
-// quotaKey is whose a quota is, as metrics and errors say it.
+// quotaKey returns a quota's subject as it appears in metrics and errors: `tenant:NAME` or a principal.
 func quotaKey(quota *v1.Quota) string {
 	if quota.GetTenant() != "" {
 		return tenantPrefix + quota.GetTenant()
@@ -89,50 +91,52 @@ func (m *quotaModel) key() string {
 	return quotaKey(&v1.Quota{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
 }
 
-func (m *quotaModel) named(key string) bool {
-	if tenant, is := strings.CutPrefix(key, tenantPrefix); is {
+func (m *quotaModel) parseKey(key string) bool {
+	if tenant, ok := strings.CutPrefix(key, tenantPrefix); ok {
 		m.Tenant = types.StringValue(tenant)
-		return goodName.MatchString(tenant)
+		return namePattern.MatchString(tenant)
 	}
 	m.Principal = types.StringValue(key)
-	return goodCaller.MatchString(key)
+	return principalPattern.MatchString(key)
 }
 
-func (*quotaModel) all(w *world) *rows[*v1.Quota] { return w.quotas }
+func (*quotaModel) cache(c *clusterClient) *listCache[*v1.Quota] { return c.quotas }
 
-func (*quotaModel) mayMiss(ctx context.Context, w *world) error { return w.mayBill(ctx) }
-
-func (m *quotaModel) now(ctx context.Context, w *world) (*v1.Quota, error) {
-	page, err := w.billing.ListQuotas(ctx, &v1.ListQuotasRequest{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
-	return first(page.GetQuotas()).GetQuota(), err
+func (*quotaModel) checkVisible(ctx context.Context, c *clusterClient) error {
+	return c.checkBillingAccess(ctx)
 }
 
-func (m *quotaModel) show(row *v1.Quota) {
-	m.Tenant, m.Principal = shownText(m.Tenant, row.GetTenant()), shownText(m.Principal, row.GetPrincipal())
-	for own, limit := range m.limits(row) {
-		if *own = types.Int64Null(); *limit != nil {
-			*own = types.Int64Value(int64(min(**limit, math.MaxInt64)))
+func (m *quotaModel) fetch(ctx context.Context, c *clusterClient) (*v1.Quota, error) {
+	page, err := c.billing.ListQuotas(ctx, &v1.ListQuotasRequest{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
+	return firstOrNil(page.GetQuotas()).GetQuota(), err
+}
+
+func (m *quotaModel) setFrom(row *v1.Quota) {
+	m.Tenant, m.Principal = refreshedText(m.Tenant, row.GetTenant()), refreshedText(m.Principal, row.GetPrincipal())
+	for value, limit := range m.limits(row) {
+		if *value = types.Int64Null(); *limit != nil {
+			*value = types.Int64Value(int64(min(**limit, math.MaxInt64)))
 		}
 	}
 }
 
-func (m *quotaModel) put(ctx context.Context, w *world, before *quotaModel, now *v1.Quota) error {
-	if before != nil && !isAsOneOf(now, before, m) {
-		return errOvertaken
+func (m *quotaModel) put(ctx context.Context, c *clusterClient, before *quotaModel, current *v1.Quota) error {
+	if before != nil && !matchesAny(current, before, m) {
+		return errStalePlan
 	}
-	// Limits that only a newer cluster knows stay.
+	// Merging preserves limits that only a newer cluster knows.
 	row := &v1.Quota{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()}
-	proto.Merge(row, now)
-	for own, limit := range m.limits(row) {
-		if *limit = nil; !own.IsNull() {
-			*limit = proto.Uint64(uint64(own.ValueInt64()))
+	proto.Merge(row, current)
+	for value, limit := range m.limits(row) {
+		if *limit = nil; !value.IsNull() {
+			*limit = proto.Uint64(uint64(value.ValueInt64()))
 		}
 	}
-	_, err := w.billing.PutQuota(ctx, &v1.PutQuotaRequest{Quota: row})
+	_, err := c.billing.PutQuota(ctx, &v1.PutQuotaRequest{Quota: row})
 	return err
 }
 
-func (m *quotaModel) remove(ctx context.Context, w *world) error {
-	_, err := w.billing.DeleteQuota(ctx, &v1.DeleteQuotaRequest{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
+func (m *quotaModel) remove(ctx context.Context, c *clusterClient) error {
+	_, err := c.billing.DeleteQuota(ctx, &v1.DeleteQuotaRequest{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
 	return err
 }

@@ -1,3 +1,5 @@
+// The meridian_rate_card resource.
+
 package provider
 
 import (
@@ -16,32 +18,32 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-type cardResource struct {
-	termResource[cardModel, v1.RateCard, *cardModel]
+type rateCardResource struct {
+	billingResource[rateCardModel, v1.RateCard, *rateCardModel]
 }
 
-type cardModel struct {
+type rateCardModel struct {
 	Name     types.String `tfsdk:"name"`
 	Text     types.String `tfsdk:"text"`
 	Currency types.String `tfsdk:"currency"`
 	Version  types.Int64  `tfsdk:"version"`
 }
 
-func (*cardModel) kind() termKind {
-	return termKind{name: "rate card", identity: []string{"name"}, importedAs: "by name",
-		blame: blame{meridian.ReasonBadRateCard: path.Root("text"), meridian.ReasonMonthSealed: path.Root("text")}}
+func (*rateCardModel) kind() billingKind {
+	return billingKind{name: "rate card", identity: []string{"name"}, importedAs: "by name",
+		errorPaths: errorPaths{meridian.ReasonBadRateCard: path.Root("text"), meridian.ReasonMonthSealed: path.Root("text")}}
 }
 
-func (*cardModel) schema() schema.Schema {
+func (*rateCardModel) schema() schema.Schema {
 	return schema.Schema{
 		MarkdownDescription: "A rate card defines the prices of usage. The cluster validates the card during the plan. " +
 			"You cannot delete a card that an organisation uses.",
 		Attributes: map[string]schema.Attribute{
-			"name": schema.StringAttribute{Required: true, Validators: []validator.String{isName{"rate card"}},
-				PlanModifiers: []planmodifier.String{replacedBecause("A rate card cannot be renamed. If an organisation uses the card, replacing it " +
+			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"rate card"}},
+				PlanModifiers: []planmodifier.String{replaceWithWarning("A rate card cannot be renamed. If an organisation uses the card, replacing it " +
 					"requires `create_before_destroy`.")},
 				MarkdownDescription: "Name of the rate card. Changing it replaces the card."},
-			"text": schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{keptIf(sameLines)},
+			"text": schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{keepIfEquivalent(sameLines)},
 				MarkdownDescription: "The [rate card](../billing/rate-cards.md) in TOML, such as `file(\"list.toml\")`. Differences in line endings are ignored."},
 			"currency": schema.StringAttribute{Computed: true, MarkdownDescription: "Currency of the card, as set in `text`."},
 			"version": schema.Int64Attribute{Computed: true, MarkdownDescription: "Version of the card, incremented whenever `text` changes. " +
@@ -50,77 +52,79 @@ func (*cardModel) schema() schema.Schema {
 	}
 }
 
-// sameLines leaves line ends aside: git gives people on Windows others.
+// sameLines compares two texts, ignoring line endings, which git converts on Windows.
 func sameLines(one, other string) bool {
 	return sameText(strings.ReplaceAll(one, "\r\n", "\n"), strings.ReplaceAll(other, "\r\n", "\n"))
 }
 
-// ModifyPlan has the cluster try a text that is new.
-func (r *cardResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
-	var state, plan cardModel
-	if req.Plan.Raw.IsNull() || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+// ModifyPlan validates a new or changed rate card with a dry run on the cluster.
+func (r *rateCardResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	var state, plan rateCardModel
+	if req.Plan.Raw.IsNull() || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	if !req.State.Raw.IsNull() && into(&resp.Diagnostics, req.State.Get(ctx, &state)) && plan.Name.Equal(state.Name) && plan.Text.Equal(state.Text) {
+	if !req.State.Raw.IsNull() && appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) && plan.Name.Equal(state.Name) && plan.Text.Equal(state.Text) {
 		resp.Plan.Raw = req.State.Raw
 		return
 	}
-	if r.world == nil || plan.Name.IsUnknown() || plan.Text.IsUnknown() {
+	if r.clusterClient == nil || plan.Name.IsUnknown() || plan.Text.IsUnknown() {
 		return
 	}
 	_, err := r.billing.PutRateCard(ctx, &v1.PutRateCardRequest{Name: plan.key(), Text: plan.Text.ValueString(), DryRun: true})
 	switch {
-	case err == nil || errors.Is(err, errUnknownYet):
-	case is(err, meridian.ReasonPermissionDenied):
-		// Plans are often made with a key that changes nothing.
-		resp.Diagnostics.AddAttributeWarning(path.Root("text"), r.title(&plan)+" was not validated", words(err))
+	case err == nil || errors.Is(err, errUnconfigured):
+	case hasReason(err, meridian.ReasonPermissionDenied):
+		// Plans often run with a read-only key.
+		resp.Diagnostics.AddAttributeWarning(path.Root("text"), r.title(&plan)+" was not validated", errorDetail(err))
 	default:
-		report(&resp.Diagnostics, r.title(&plan)+" would be rejected", err, r.kind().blame)
+		report(&resp.Diagnostics, r.title(&plan)+" would be rejected", err, r.kind().errorPaths)
 	}
 }
 
-func (m *cardModel) key() string { return m.Name.ValueString() }
+func (m *rateCardModel) key() string { return m.Name.ValueString() }
 
-func (m *cardModel) named(key string) bool {
+func (m *rateCardModel) parseKey(key string) bool {
 	m.Name = types.StringValue(key)
-	return goodName.MatchString(key)
+	return namePattern.MatchString(key)
 }
 
-func (*cardModel) all(w *world) *rows[*v1.RateCard] { return w.cards }
+func (*rateCardModel) cache(c *clusterClient) *listCache[*v1.RateCard] { return c.rateCards }
 
-func (*cardModel) mayMiss(ctx context.Context, w *world) error { return w.mayBill(ctx) }
-
-func (m *cardModel) now(ctx context.Context, w *world) (*v1.RateCard, error) {
-	page, err := w.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{Name: m.key()})
-	return first(page.GetRateCards()), err
+func (*rateCardModel) checkVisible(ctx context.Context, c *clusterClient) error {
+	return c.checkBillingAccess(ctx)
 }
 
-func (m *cardModel) says(row *v1.RateCard) bool {
+func (m *rateCardModel) fetch(ctx context.Context, c *clusterClient) (*v1.RateCard, error) {
+	page, err := c.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{Name: m.key()})
+	return firstOrNil(page.GetRateCards()), err
+}
+
+func (m *rateCardModel) matches(row *v1.RateCard) bool {
 	return sameLines(m.Text.ValueString(), row.GetText())
 }
 
-func (m *cardModel) show(row *v1.RateCard) {
-	if !m.says(row) {
+func (m *rateCardModel) setFrom(row *v1.RateCard) {
+	if !m.matches(row) {
 		m.Text = types.StringValue(row.GetText())
 	}
 	m.Name, m.Currency, m.Version = types.StringValue(row.GetName()), types.StringValue(row.GetCurrency()), types.Int64Value(int64(row.GetVersion()))
 }
 
-func (m *cardModel) put(ctx context.Context, w *world, before *cardModel, now *v1.RateCard) error {
-	if before != nil && !before.says(now) && !m.says(now) {
-		return errOvertaken
+func (m *rateCardModel) put(ctx context.Context, c *clusterClient, before *rateCardModel, current *v1.RateCard) error {
+	if before != nil && !before.matches(current) && !m.matches(current) {
+		return errStalePlan
 	}
-	answer, err := w.billing.PutRateCard(ctx, &v1.PutRateCardRequest{Name: m.key(), Text: m.Text.ValueString()})
+	response, err := c.billing.PutRateCard(ctx, &v1.PutRateCardRequest{Name: m.key(), Text: m.Text.ValueString()})
 	if err == nil {
-		m.show(answer.GetRateCard())
+		m.setFrom(response.GetRateCard())
 	}
 	return err
 }
 
-func (m *cardModel) remove(ctx context.Context, w *world) error {
-	_, err := w.billing.DeleteRateCard(ctx, &v1.DeleteRateCardRequest{Name: m.key()})
-	if is(err, meridian.ReasonCatalogRefused) {
-		return advised(err, "Terraform deletes a card before it updates the organisations that use it. "+
+func (m *rateCardModel) remove(ctx context.Context, c *clusterClient) error {
+	_, err := c.billing.DeleteRateCard(ctx, &v1.DeleteRateCardRequest{Name: m.key()})
+	if hasReason(err, meridian.ReasonCatalogRefused) {
+		return withAdvice(err, "Terraform deletes a card before it updates the organisations that use it. "+
 			"Add `lifecycle { create_before_destroy = true }` to the card, or keep the card for one more apply.")
 	}
 	return err

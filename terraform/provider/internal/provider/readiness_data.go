@@ -1,3 +1,5 @@
+// The meridian_readiness data source.
+
 package provider
 
 import (
@@ -26,15 +28,15 @@ import (
 )
 
 const (
-	// usualWait is how long nodes have for their answer: those that serve give it at once.
-	usualWait = 5 * time.Second
-	// toldBytes is how much of an answer is told.
-	toldBytes = 200
+	// defaultReadinessTimeout limits the wait for all nodes. A ready node responds immediately.
+	defaultReadinessTimeout = 5 * time.Second
+	// maxReasonBytes is how much of a response body is included in the reason.
+	maxReasonBytes = 200
 )
 
-var goodURL = regexp.MustCompile(`^https?://[^/\s]+/\S*$`)
+var urlPattern = regexp.MustCompile(`^https?://[^/\s]+/\S*$`)
 
-// readinessData asks nodes whether they serve, for `check` blocks. It must never need the cluster, nor fail because a node is down.
+// readinessData probes the readiness of nodes, for `check` blocks. It must never need the cluster, or fail because a node is down.
 type readinessData struct{}
 
 type readinessModel struct {
@@ -59,47 +61,48 @@ func (d *readinessData) Schema(_ context.Context, _ datasource.SchemaRequest, re
 		Attributes: map[string]schema.Attribute{
 			"urls": schema.MapAttribute{Required: true, ElementType: types.StringType,
 				Validators: []validator.Map{mapvalidator.SizeAtLeast(1), mapvalidator.ValueStringsAre(
-					isLike{goodURL, "Invalid readiness URL", "Use https://ADDRESS:7601/readyz, or http:// if the admin listener does not use TLS."})},
+					patternValidator{urlPattern, "Invalid readiness URL", "Use https://ADDRESS:7601/readyz, or http:// if the admin listener does not use TLS."})},
 				MarkdownDescription: "Readiness URLs by node name, each of the form `https://ADDRESS:7601/readyz`."},
 			"tls_ca": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "Path of the CA certificate that signed the nodes' certificates. Defaults to the system's trusted CAs."},
-			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{isDuration{}},
+			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator{}},
 				MarkdownDescription: "How long to wait for all responses. Defaults to `5s`."},
 			"ready":     schema.BoolAttribute{Computed: true, MarkdownDescription: "Whether all nodes are ready."},
 			"not_ready": schema.MapAttribute{Computed: true, ElementType: types.StringType, MarkdownDescription: "For each node that is not ready, the reason, by node name."},
-			"reason":    text("One-line summary of `not_ready`, for use as an `error_message`."),
+			"reason":    computedString("One-line summary of `not_ready`, for use as an `error_message`."),
 		},
 	}
 }
 
 func (d *readinessData) Read(ctx context.Context, req datasource.ReadRequest, resp *datasource.ReadResponse) {
-	var seen readinessModel
-	if !into(&resp.Diagnostics, req.Config.Get(ctx, &seen)) {
+	var model readinessModel
+	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &model)) {
 		return
 	}
-	client, err := httpClient(seen.TLSCA.ValueString())
+	client, err := httpClient(model.TLSCA.ValueString())
 	if err != nil {
 		resp.Diagnostics.AddAttributeError(path.Root("tls_ca"), "Cannot load the CA certificate", err.Error())
 		return
 	}
-	wait := usualWait
-	if !seen.Timeout.IsNull() {
-		wait, _ = parseDuration(seen.Timeout.ValueString())
+	timeout := defaultReadinessTimeout
+	if !model.Timeout.IsNull() {
+		timeout, _ = parseDuration(model.Timeout.ValueString())
 	}
-	seen.NotReady = askAll(ctx, client, wait, seen.URLs)
-	seen.Ready = types.BoolValue(len(seen.NotReady) == 0)
+	model.NotReady = probeAll(ctx, client, timeout, model.URLs)
+	model.Ready = types.BoolValue(len(model.NotReady) == 0)
 	reasons := []string{}
-	for _, name := range slices.Sorted(maps.Keys(seen.NotReady)) {
-		reasons = append(reasons, name+": "+seen.NotReady[name])
+	for _, name := range slices.Sorted(maps.Keys(model.NotReady)) {
+		reasons = append(reasons, name+": "+model.NotReady[name])
 	}
-	seen.Reason = types.StringValue("All nodes are ready.")
+	model.Reason = types.StringValue("All nodes are ready.")
 	if len(reasons) > 0 {
-		seen.Reason = types.StringValue(fmt.Sprintf("%d of %d nodes not ready. %s.", len(reasons), len(seen.URLs), strings.Join(reasons, "; ")))
+		model.Reason = types.StringValue(fmt.Sprintf("%d of %d nodes not ready. %s.", len(reasons), len(model.URLs), strings.Join(reasons, "; ")))
 	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &seen)...)
+	resp.Diagnostics.Append(resp.State.Set(ctx, &model)...)
 }
 
-// httpClient trusts the CA in a file, or those of the system. It follows no redirect: whoever redirects is no node.
+// httpClient returns a client that trusts the CA in a file, or else the system's CAs. It does not follow redirects, because a node never
+// sends one.
 func httpClient(ca string) (*http.Client, error) {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DisableKeepAlives = true
@@ -113,53 +116,53 @@ func httpClient(ca string) (*http.Client, error) {
 			return nil, fmt.Errorf("%s contains no PEM certificate", ca)
 		}
 	}
-	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	return &http.Client{Transport: transport, CheckRedirect: stay}, nil
+	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return &http.Client{Transport: transport, CheckRedirect: noRedirect}, nil
 }
 
-// askAll gives those that are not ready, and why.
-func askAll(ctx context.Context, client *http.Client, wait time.Duration, urls map[string]string) map[string]string {
-	ctx, cancel := context.WithTimeout(ctx, wait)
+// probeAll probes the nodes concurrently, and returns a reason for each one that is not ready.
+func probeAll(ctx context.Context, client *http.Client, timeout time.Duration, urls map[string]string) map[string]string {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var mu sync.Mutex
-	var asked sync.WaitGroup
-	why := map[string]string{}
+	var probes sync.WaitGroup
+	reasons := map[string]string{}
 	for name, url := range urls {
-		asked.Go(func() {
-			if reason := ask(ctx, client, url); reason != "" {
+		probes.Go(func() {
+			if reason := probe(ctx, client, url); reason != "" {
 				mu.Lock()
 				defer mu.Unlock()
-				why[name] = reason
+				reasons[name] = reason
 			}
 		})
 	}
-	asked.Wait()
-	return why
+	probes.Wait()
+	return reasons
 }
 
-// ask gives why a node is not ready; empty: it is.
-func ask(ctx context.Context, client *http.Client, at string) string {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, at, nil)
+// probe returns the reason why a node is not ready, or "" if it is ready.
+func probe(ctx context.Context, client *http.Client, address string) string {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	if err != nil {
 		return err.Error()
 	}
-	answer, err := client.Do(request)
-	var failed *url.Error
-	var unknown x509.UnknownAuthorityError
+	response, err := client.Do(request)
+	var urlErr *url.Error
+	var authorityErr x509.UnknownAuthorityError
 	switch {
 	case errors.Is(err, context.DeadlineExceeded):
 		return "request timed out"
-	case errors.As(err, &unknown):
+	case errors.As(err, &authorityErr):
 		return "the node's certificate is signed by an unknown CA; set tls_ca to that CA's certificate"
-	case errors.As(err, &failed):
-		return "request failed: " + failed.Err.Error()
+	case errors.As(err, &urlErr):
+		return "request failed: " + urlErr.Err.Error()
 	case err != nil:
 		return "request failed: " + err.Error()
 	}
-	defer answer.Body.Close()
-	if answer.StatusCode == http.StatusOK {
+	defer response.Body.Close()
+	if response.StatusCode == http.StatusOK {
 		return ""
 	}
-	said, _ := io.ReadAll(io.LimitReader(answer.Body, toldBytes))
-	return strings.Join(strings.Fields(answer.Status+": "+strings.ToValidUTF8(string(said), "")), " ")
+	body, _ := io.ReadAll(io.LimitReader(response.Body, maxReasonBytes))
+	return strings.Join(strings.Fields(response.Status+": "+strings.ToValidUTF8(string(body), "")), " ")
 }

@@ -1,3 +1,5 @@
+// Tests of meridian_readiness and of connecting lazily.
+
 package provider
 
 import (
@@ -15,24 +17,24 @@ import (
 	"time"
 )
 
-func answers(t *testing.T, code int, text string) string {
+func serveReadiness(t *testing.T, code int, text string) string {
 	t.Helper()
-	server := httptest.NewServer(http.HandlerFunc(func(into http.ResponseWriter, _ *http.Request) {
-		into.WriteHeader(code)
-		_, _ = into.Write([]byte(text))
+	server := httptest.NewServer(http.HandlerFunc(func(writer http.ResponseWriter, _ *http.Request) {
+		writer.WriteHeader(code)
+		_, _ = writer.Write([]byte(text))
 	}))
 	t.Cleanup(server.Close)
 	return server.URL + "/readyz"
 }
 
-func TestWhyNodesAreNotReady(t *testing.T) {
+func TestReadinessReasons(t *testing.T) {
 	t.Parallel()
 	gone, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_ = gone.Close()
-	// It takes connections and never answers.
+	// This listener accepts connections and never responds.
 	hangs, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -45,10 +47,10 @@ func TestWhyNodesAreNotReady(t *testing.T) {
 		t.Fatal(err)
 	}
 	urls := map[string]string{
-		"ready": answers(t, 200, "ready\n"), "starting": answers(t, 503, "not ready\n"), "login": answers(t, 302, ""),
+		"ready": serveReadiness(t, 200, "ready\n"), "starting": serveReadiness(t, 503, "not ready\n"), "login": serveReadiness(t, 302, ""),
 		"gone": "http://" + gone.Addr().String() + "/readyz", "hangs": "http://" + hangs.Addr().String() + "/readyz", "encrypted": encrypted.URL + "/readyz",
 	}
-	for name, of := range map[string]struct {
+	for name, test := range map[string]struct {
 		ca   string
 		want map[string]string
 	}{
@@ -59,17 +61,17 @@ func TestWhyNodesAreNotReady(t *testing.T) {
 			"starting": "503", "login": "302", "gone": "connection refused", "hangs": "request timed out", "encrypted": "set tls_ca to that CA",
 		}},
 	} {
-		client, err := httpClient(of.ca)
+		client, err := httpClient(test.ca)
 		if err != nil {
 			t.Fatal(err)
 		}
-		why := askAll(t.Context(), client, 2*time.Second, urls)
-		if len(why) != len(of.want) {
-			t.Errorf("%s: %v", name, why)
+		reasons := probeAll(t.Context(), client, 2*time.Second, urls)
+		if len(reasons) != len(test.want) {
+			t.Errorf("%s: %v", name, reasons)
 		}
-		for node, wanted := range of.want {
-			if !strings.Contains(why[node], wanted) {
-				t.Errorf("%s: %s is not ready: %q, not %q", name, node, why[node], wanted)
+		for node, expected := range test.want {
+			if !strings.Contains(reasons[node], expected) {
+				t.Errorf("%s: %s is not ready: %q, not %q", name, node, reasons[node], expected)
 			}
 		}
 	}
@@ -78,17 +80,17 @@ func TestWhyNodesAreNotReady(t *testing.T) {
 	}
 }
 
-// The region's module warns, and asks no cluster: not even one that the environment names.
-func TestTheRegionIsChecked(t *testing.T) {
+// The region module's checks warn without contacting any cluster, even one that the environment names.
+func TestRegionChecksWarnWithoutCluster(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("TF_ACC_TERRAFORM_PATH") == "" {
 		t.Skip("this machine has no terraform")
 	}
-	var asked atomic.Int32
-	cluster := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { asked.Add(1) }))
+	var requests atomic.Int32
+	cluster := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { requests.Add(1) }))
 	defer cluster.Close()
-	folder := t.TempDir()
-	w := worldAt(t, cluster.URL)
+	dir := t.TempDir()
+	c := clusterAt(t, cluster.URL)
 	module, err := filepath.Abs("../../../modules/region/checks")
 	if err != nil {
 		t.Fatal(err)
@@ -101,33 +103,33 @@ module "checks" {
     us-2 = { ready = %q }
   }
 }
-`, module, answers(t, 200, "ready\n"), answers(t, 503, "not ready\n"))
-	if err := os.WriteFile(filepath.Join(folder, "main.tf"), []byte(config), 0o600); err != nil {
+`, module, serveReadiness(t, 200, "ready\n"), serveReadiness(t, 503, "not ready\n"))
+	if err := os.WriteFile(filepath.Join(dir, "main.tf"), []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	run(t, command(t, w, folder, "get", "-no-color"))
-	said := strings.Join(strings.Fields(run(t, command(t, w, folder, "plan", "-detailed-exitcode", "-no-color"))), " ")
-	if wanted := "1 of 2 nodes not ready. us-2: 503 Service Unavailable: not ready."; !strings.Contains(said, wanted) {
-		t.Errorf("it does not warn %q: %s", wanted, said)
+	run(t, terraformCommand(t, c, dir, "get", "-no-color"))
+	output := strings.Join(strings.Fields(run(t, terraformCommand(t, c, dir, "plan", "-detailed-exitcode", "-no-color"))), " ")
+	if expected := "1 of 2 nodes not ready. us-2: 503 Service Unavailable: not ready."; !strings.Contains(output, expected) {
+		t.Errorf("it does not warn %q: %s", expected, output)
 	}
-	if asked.Load() > 0 {
+	if requests.Load() > 0 {
 		t.Error("the cluster was asked")
 	}
 }
 
-// worldAt is what the environment says of a cluster, whatever is there.
-func worldAt(t *testing.T, endpoint string) *testWorld {
+// clusterAt writes a cluster.json that points to endpoint, without starting any node.
+func clusterAt(t *testing.T, endpoint string) *testCluster {
 	t.Helper()
-	w := &testWorld{cluster: filepath.Join(t.TempDir(), "cluster.json")}
+	c := &testCluster{cluster: filepath.Join(t.TempDir(), "cluster.json")}
 	text := fmt.Sprintf(`{"regions":[{"name":"us","nodes":[{"endpoint":%q}]}]}`, endpoint)
-	if err := os.WriteFile(w.cluster, []byte(text), 0o600); err != nil {
+	if err := os.WriteFile(c.cluster, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	return w
+	return c
 }
 
-// Where no provider block is to blame, one resource says in full why there is no cluster.
-func TestAClusterOfTheEnvironmentThatIsGone(t *testing.T) {
+// If the cluster comes from the environment, only one resource reports the connection error in full.
+func TestLazyConnectionErrorIsReportedOnce(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("TF_ACC_TERRAFORM_PATH") == "" {
 		t.Skip("this machine has no terraform")
@@ -137,17 +139,17 @@ func TestAClusterOfTheEnvironmentThatIsGone(t *testing.T) {
 		t.Fatal(err)
 	}
 	_ = gone.Close()
-	folder := manyStreams(t, "gone", 5)
-	config, err := os.ReadFile(filepath.Join(folder, "main.tf"))
+	dir := streamsConfigDir(t, "gone", 5)
+	config, err := os.ReadFile(filepath.Join(dir, "main.tf"))
 	if err == nil {
-		err = os.WriteFile(filepath.Join(folder, "main.tf"), bytes.Replace(config, []byte(`"2m"`), []byte(`"2s"`), 1), 0o600)
+		err = os.WriteFile(filepath.Join(dir, "main.tf"), bytes.Replace(config, []byte(`"2m"`), []byte(`"2s"`), 1), 0o600)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	text, err := command(t, worldAt(t, "http://"+gone.Addr().String()), folder, "plan", "-no-color").CombinedOutput()
-	said := strings.Join(strings.Fields(string(text)), " ")
-	full, short := strings.Count(said, noCluster), strings.Count(said, "See the connection error for the cause.")
+	text, err := terraformCommand(t, clusterAt(t, "http://"+gone.Addr().String()), dir, "plan", "-no-color").CombinedOutput()
+	output := strings.Join(strings.Fields(string(text)), " ")
+	full, short := strings.Count(output, connectErrorSummary), strings.Count(output, "See the connection error for the cause.")
 	if err == nil || full != 1 || short != 4 {
 		t.Errorf("%v, %d in full, %d in short: %s", err, full, short, text)
 	}

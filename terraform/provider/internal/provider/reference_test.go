@@ -1,3 +1,5 @@
+// Generates and checks docs/reference/terraform.md.
+
 package provider
 
 import (
@@ -21,7 +23,7 @@ import (
 
 const referencePage = "../../../../docs/reference/terraform.md"
 
-// attribute is what the framework's kinds of attributes have in common.
+// attribute is the interface shared by the framework's attribute types.
 type attribute interface {
 	GetMarkdownDescription() string
 	GetType() attr.Type
@@ -29,15 +31,15 @@ type attribute interface {
 	IsOptional() bool
 }
 
-// The reference is made from the schemas. MERIDIAN_BLESS=1 writes it.
+// The reference page is generated from the schemas. MERIDIAN_BLESS=1 rewrites it.
 func TestTheReferenceIsUpToDate(t *testing.T) {
-	wanted := reference(context.Background())
+	expected := reference(context.Background())
 	if os.Getenv("MERIDIAN_BLESS") != "" {
-		if err := os.WriteFile(referencePage, []byte(wanted), 0o644); err != nil {
+		if err := os.WriteFile(referencePage, []byte(expected), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if stands, err := os.ReadFile(referencePage); err != nil || string(stands) != wanted {
+	if actual, err := os.ReadFile(referencePage); err != nil || string(actual) != expected {
 		t.Errorf("docs/reference/terraform.md is stale: run `MERIDIAN_BLESS=1 go test -run Reference ./...` in terraform/provider (%v)", err)
 	}
 }
@@ -53,25 +55,25 @@ func reference(ctx context.Context) string {
 	p.Schema(ctx, provider.SchemaRequest{}, &block)
 	section(page, "Provider configuration", block.Schema.MarkdownDescription, block.Schema.Attributes)
 
-	for _, make := range p.Resources(ctx) {
+	for _, factory := range p.Resources(ctx) {
 		var name resource.MetadataResponse
 		var schema resource.SchemaResponse
-		make().Metadata(ctx, resource.MetadataRequest{ProviderTypeName: "meridian"}, &name)
-		make().Schema(ctx, resource.SchemaRequest{}, &schema)
+		factory().Metadata(ctx, resource.MetadataRequest{ProviderTypeName: "meridian"}, &name)
+		factory().Schema(ctx, resource.SchemaRequest{}, &schema)
 		section(page, "Resource `"+name.TypeName+"`", schema.Schema.MarkdownDescription, schema.Schema.Attributes)
 	}
-	for _, make := range p.EphemeralResources(ctx) {
+	for _, factory := range p.EphemeralResources(ctx) {
 		var name ephemeral.MetadataResponse
 		var schema ephemeral.SchemaResponse
-		make().Metadata(ctx, ephemeral.MetadataRequest{ProviderTypeName: "meridian"}, &name)
-		make().Schema(ctx, ephemeral.SchemaRequest{}, &schema)
+		factory().Metadata(ctx, ephemeral.MetadataRequest{ProviderTypeName: "meridian"}, &name)
+		factory().Schema(ctx, ephemeral.SchemaRequest{}, &schema)
 		section(page, "Ephemeral resource `"+name.TypeName+"`", schema.Schema.MarkdownDescription, schema.Schema.Attributes)
 	}
-	for _, make := range p.DataSources(ctx) {
+	for _, factory := range p.DataSources(ctx) {
 		var name datasource.MetadataResponse
 		var schema datasource.SchemaResponse
-		make().Metadata(ctx, datasource.MetadataRequest{ProviderTypeName: "meridian"}, &name)
-		make().Schema(ctx, datasource.SchemaRequest{}, &schema)
+		factory().Metadata(ctx, datasource.MetadataRequest{ProviderTypeName: "meridian"}, &name)
+		factory().Schema(ctx, datasource.SchemaRequest{}, &schema)
 		section(page, "Data source `"+name.TypeName+"`", schema.Schema.MarkdownDescription, schema.Schema.Attributes)
 	}
 	return page.String()
@@ -82,13 +84,13 @@ func section[A attribute](page *strings.Builder, title, description string, attr
 	tableRows(page, "", attributes)
 }
 
-func tableRows[A attribute](page *strings.Builder, within string, attributes map[string]A) {
-	// What must be set comes first, what can only be read last.
+func tableRows[A attribute](page *strings.Builder, prefix string, attributes map[string]A) {
+	// Required attributes come first, and read-only ones last.
 	rank := func(name string) string {
-		switch one := attributes[name]; {
-		case one.IsRequired():
+		switch field := attributes[name]; {
+		case field.IsRequired():
 			return "0" + name
-		case one.IsOptional():
+		case field.IsOptional():
 			return "1" + name
 		default:
 			return "2" + name
@@ -96,19 +98,19 @@ func tableRows[A attribute](page *strings.Builder, within string, attributes map
 	}
 	names := slices.SortedFunc(maps.Keys(attributes), func(a, b string) int { return strings.Compare(rank(a), rank(b)) })
 	for _, name := range names {
-		one := attributes[name]
+		field := attributes[name]
 		use := map[byte]string{'0': "required", '1': "optional", '2': "read-only"}[rank(name)[0]]
-		fmt.Fprintf(page, "| `%s%s` | %s | %s | %s |\n", within, name, typeName(one.GetType()), use, one.GetMarkdownDescription())
-		if nested, is := any(one).(dataschema.ListNestedAttribute); is {
-			tableRows(page, within+name+"[].", nested.NestedObject.Attributes)
+		fmt.Fprintf(page, "| `%s%s` | %s | %s | %s |\n", prefix, name, typeName(field.GetType()), use, field.GetMarkdownDescription())
+		if nested, ok := any(field).(dataschema.ListNestedAttribute); ok {
+			tableRows(page, prefix+name+"[].", nested.NestedObject.Attributes)
 		}
-		if nested, is := any(one).(schema.MapNestedAttribute); is {
-			tableRows(page, within+name+"[].", nested.NestedObject.Attributes)
+		if nested, ok := any(field).(schema.MapNestedAttribute); ok {
+			tableRows(page, prefix+name+"[].", nested.NestedObject.Attributes)
 		}
 	}
 }
 
-// typeName is what Terraform's language calls a type.
+// typeName returns the name of a type in Terraform's language.
 func typeName(of attr.Type) string {
 	switch of := of.(type) {
 	case types.ListType:

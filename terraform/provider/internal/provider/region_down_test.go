@@ -9,24 +9,24 @@ import (
 	"testing"
 )
 
-// With one region of three down all goes on, at whichever node Terraform asks. With two down nothing can be changed, and it is said why.
+// With one of three regions down, Terraform works through any remaining node. With two down, changes fail with an explanation.
 func TestARegionIsDown(t *testing.T) {
 	t.Parallel()
-	live(t)
-	w, err := startWorld()
+	sharedCluster(t)
+	c, err := startCluster()
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(w.end)
-	nodes, err := w.nodes()
+	t.Cleanup(c.stop)
+	nodes, err := c.nodes()
 	if err != nil {
 		t.Fatal(err)
 	}
 	us, eu, ap := nodes[0], nodes[1], nodes[2]
-	folder := t.TempDir()
-	terraform := func(partitions int, asked []testNode, args ...string) (string, error) {
+	dir := t.TempDir()
+	terraform := func(partitions int, targets []testNode, args ...string) (string, error) {
 		var endpoints []string
-		for _, node := range asked {
+		for _, node := range targets {
 			endpoints = append(endpoints, fmt.Sprintf("%q", node.Endpoint))
 		}
 		config := fmt.Sprintf(`
@@ -45,24 +45,24 @@ resource "meridian_stream" "orders" {
   partitions          = %d
   deletion_protection = false
 }
-`, Address, strings.Join(endpoints, ", "), filepath.Join(filepath.Dir(w.cluster), "pki", "ca.crt"), filepath.Join(filepath.Dir(w.cluster), "owner.key"), partitions)
-		if err := os.WriteFile(filepath.Join(folder, "main.tf"), []byte(config), 0o644); err != nil {
+`, Address, strings.Join(endpoints, ", "), filepath.Join(filepath.Dir(c.cluster), "pki", "ca.crt"), filepath.Join(filepath.Dir(c.cluster), "owner.key"), partitions)
+		if err := os.WriteFile(filepath.Join(dir, "main.tf"), []byte(config), 0o644); err != nil {
 			t.Fatal(err)
 		}
-		said, err := command(t, w, folder, append(args, "-no-color")...).CombinedOutput()
-		return strings.Join(strings.Fields(string(said)), " "), err
+		output, err := terraformCommand(t, c, dir, append(args, "-no-color")...).CombinedOutput()
+		return strings.Join(strings.Fields(string(output)), " "), err
 	}
-	works := func(said string, err error) {
+	works := func(output string, err error) {
 		t.Helper()
 		if err != nil {
-			t.Fatal(err, said)
+			t.Fatal(err, output)
 		}
 	}
-	fails := func(wanted string) func(string, error) {
-		return func(said string, err error) {
+	fails := func(expected string) func(string, error) {
+		return func(output string, err error) {
 			t.Helper()
-			if err == nil || !strings.Contains(said, wanted) {
-				t.Errorf("%v, without %q: %s", err, wanted, said)
+			if err == nil || !strings.Contains(output, expected) {
+				t.Errorf("%v, without %q: %s", err, expected, output)
 			}
 		}
 	}

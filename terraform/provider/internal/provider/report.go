@@ -1,3 +1,5 @@
+// Converts the Go client's errors into Terraform diagnostics.
+
 package provider
 
 import (
@@ -12,51 +14,51 @@ import (
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
 
-// blame says which attribute an error is about, by its reason.
-type blame map[string]path.Path
+// errorPaths maps an error's reason to the attribute that caused it.
+type errorPaths map[string]path.Path
 
-const noCluster = "Cannot connect or authenticate to the cluster"
+const connectErrorSummary = "Cannot connect or authenticate to the cluster"
 
-// unreached is why there is no cluster to talk to. Every resource meets it, and one says it in full.
-type unreached struct {
-	cause  error
-	isTold atomic.Bool
+// connectError is a failure to connect to the cluster. Every resource gets the same one, and only the first reports it in full.
+type connectError struct {
+	cause      error
+	isReported atomic.Bool
 }
 
-func (u *unreached) Error() string { return u.cause.Error() }
-func (u *unreached) Unwrap() error { return u.cause }
+func (e *connectError) Error() string { return e.cause.Error() }
+func (e *connectError) Unwrap() error { return e.cause }
 
-// report says what went wrong, in the server's words and with its advice, at the attribute that is to blame.
-func report(diags *diag.Diagnostics, summary string, err error, at blame) {
-	var none *unreached
-	if errors.As(err, &none) {
-		if none.isTold.Swap(true) {
+// report adds an error diagnostic with the server's message and advice, attached to the attribute that caused it.
+func report(diags *diag.Diagnostics, summary string, err error, paths errorPaths) {
+	var connectErr *connectError
+	if errors.As(err, &connectErr) {
+		if connectErr.isReported.Swap(true) {
 			diags.AddError(summary, "See the connection error for the cause.")
 		} else {
-			diags.AddError(noCluster, words(err))
+			diags.AddError(connectErrorSummary, errorDetail(err))
 		}
 		return
 	}
-	if where, known := at[meridian.ReasonOf(err)]; known {
-		diags.AddAttributeError(where, summary, words(err))
+	if attributePath, known := paths[meridian.ReasonOf(err)]; known {
+		diags.AddAttributeError(attributePath, summary, errorDetail(err))
 		return
 	}
-	diags.AddError(summary, words(err))
+	diags.AddError(summary, errorDetail(err))
 }
 
-// advised is a refusal with what to do in Terraform, in the place of the client's advice.
-func advised(err error, advice string) error {
-	var refusal *meridian.Error
-	if !errors.As(err, &refusal) {
+// withAdvice replaces the Go client's advice in an error with advice for Terraform users.
+func withAdvice(err error, advice string) error {
+	var clientErr *meridian.Error
+	if !errors.As(err, &clientErr) {
 		return err
 	}
-	other := *refusal
+	other := *clientErr
 	other.Advice = advice
 	return &other
 }
 
-// attributes are what the provider block calls the settings that the Go client's errors name.
-var attributes = strings.NewReplacer(
+// settingNames replaces the Go client's setting names in error messages with the provider block's attribute names.
+var settingNames = strings.NewReplacer(
 	"Settings.Endpoints or Cluster", "`endpoints` or `cluster` in the provider block",
 	"Settings.Context", "`context` in the provider block",
 	"Settings.Tenant", "`tenant` in the provider block",
@@ -68,12 +70,12 @@ var attributes = strings.NewReplacer(
 	"APIKeyFile", "`api_key_file`", "APIKey", "`api_key`", "CAFile", "`tls_ca`", "CertFile", "`tls_cert`", "KeyFile", "`tls_key`",
 )
 
-// words is what an error says, and what to do.
-func words(err error) string {
-	var refusal *meridian.Error
-	if !errors.As(err, &refusal) {
+// errorDetail formats an error's message, advice and reason for a diagnostic.
+func errorDetail(err error) string {
+	var clientErr *meridian.Error
+	if !errors.As(err, &clientErr) {
 		return err.Error()
 	}
-	said := []string{attributes.Replace(refusal.Message), attributes.Replace(refusal.Advice), "Reason: " + refusal.Reason}
-	return strings.Join(slices.DeleteFunc(said, func(text string) bool { return text == "" }), "\n\n")
+	parts := []string{settingNames.Replace(clientErr.Message), settingNames.Replace(clientErr.Advice), "Reason: " + clientErr.Reason}
+	return strings.Join(slices.DeleteFunc(parts, func(text string) bool { return text == "" }), "\n\n")
 }

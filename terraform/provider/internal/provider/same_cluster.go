@@ -1,3 +1,5 @@
+// Ties each resource to its cluster's UUID, and checks the cluster's feature level.
+
 package provider
 
 import (
@@ -10,62 +12,62 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// ofCluster is the private note of the cluster that a resource is on.
-const ofCluster = "cluster"
+// clusterKey is the private state key for the UUID of a resource's cluster.
+const clusterKey = "cluster"
 
-// notes is a resource's private state.
-type notes interface {
+// privateState is the data that Terraform stores for a resource without showing it.
+type privateState interface {
 	GetKey(ctx context.Context, key string) ([]byte, diag.Diagnostics)
 	SetKey(ctx context.Context, key string, value []byte) diag.Diagnostics
 }
 
-// isHere makes sure that a resource is on the cluster that is asked: another one, as by the wrong context, may have somebody else's of the
-// same name.
-func (w *world) isHere(ctx context.Context, private notes, diags *diag.Diagnostics) bool {
-	note, more := private.GetKey(ctx, ofCluster)
-	if !into(diags, more) || len(note) == 0 {
+// checkCluster reports an error if the resource belongs to another cluster than the connected one. With the wrong context, for example,
+// the same name may refer to an unrelated resource.
+func (c *clusterClient) checkCluster(ctx context.Context, private privateState, diags *diag.Diagnostics) bool {
+	encoded, more := private.GetKey(ctx, clusterKey)
+	if !appendOK(diags, more) || len(encoded) == 0 {
 		return !diags.HasError()
 	}
-	var known string
-	own, err := w.uuid(ctx)
+	var recorded string
+	connected, err := c.uuid(ctx)
 	if err == nil {
-		err = json.Unmarshal(note, &known)
+		err = json.Unmarshal(encoded, &recorded)
 	}
 	if err != nil {
 		report(diags, "Cannot identify the cluster", err, nil)
 		return false
 	}
-	if known == own {
+	if recorded == connected {
 		return true
 	}
-	_ = w.oneByOne.hold(ofCluster, func(told *bool) error {
+	_ = c.locks.withLock(clusterKey, func(reported *bool) error {
 		detail := "See the other error with this summary for details."
-		if !*told {
+		if !*reported {
 			detail = fmt.Sprintf("The state belongs to cluster %s, but the provider is connected to cluster %s. "+
 				"Check the provider block, the current context and the MERIDIAN_* environment variables.\n\n"+
-				"If the original cluster no longer exists, remove its resources from the state with `terraform state rm`.", known, own)
+				"If the original cluster no longer exists, remove its resources from the state with `terraform state rm`.", recorded, connected)
 		}
-		*told = true
+		*reported = true
 		diags.AddError("The state belongs to a different cluster", detail)
 		return nil
 	})
 	return false
 }
 
-// note writes down on which cluster a resource is.
-func (w *world) note(ctx context.Context, private notes, diags *diag.Diagnostics) {
-	own, err := w.uuid(ctx)
+// recordCluster stores the cluster's UUID in a resource's private state.
+func (c *clusterClient) recordCluster(ctx context.Context, private privateState, diags *diag.Diagnostics) {
+	connected, err := c.uuid(ctx)
 	if err != nil {
 		report(diags, "Cannot identify the cluster", err, nil)
 		return
 	}
-	text, _ := json.Marshal(own)
-	diags.Append(private.SetKey(ctx, ofCluster, text)...)
+	text, _ := json.Marshal(connected)
+	diags.Append(private.SetKey(ctx, clusterKey, text)...)
 }
 
-// uuid identifies the cluster.
-func (w *world) uuid(ctx context.Context) (string, error) {
-	topology, err := w.topology(ctx)
+// uuid returns the UUID of the connected cluster.
+func (c *clusterClient) uuid(ctx context.Context) (string, error) {
+	topology, err := c.topology(ctx)
 	return topology.GetClusterUuid(), err
 }
 
@@ -77,24 +79,24 @@ const (
 )
 
 // supports reports whether every node knows a feature level.
-func (w *world) supports(ctx context.Context, level uint32) (bool, error) {
-	if w == nil {
-		return false, errUnknownYet
+func (c *clusterClient) supports(ctx context.Context, level uint32) (bool, error) {
+	if c == nil {
+		return false, errUnconfigured
 	}
-	topology, err := w.topology(ctx)
+	topology, err := c.topology(ctx)
 	return topology.GetSupportedFeatureLevel() >= level, err
 }
 
-// topology asks the cluster once per run.
-func (w *world) topology(ctx context.Context) (*v1.GetTopologyResponse, error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.described == nil {
-		topology, err := w.cluster.GetTopology(ctx, &v1.GetTopologyRequest{})
+// topology returns the cluster's topology, which is fetched once per run.
+func (c *clusterClient) topology(ctx context.Context) (*v1.GetTopologyResponse, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.cachedTopology == nil {
+		topology, err := c.cluster.GetTopology(ctx, &v1.GetTopologyRequest{})
 		if err != nil {
 			return nil, err
 		}
-		w.described = topology
+		c.cachedTopology = topology
 	}
-	return w.described, nil
+	return c.cachedTopology, nil
 }

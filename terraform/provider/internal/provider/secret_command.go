@@ -1,3 +1,5 @@
+// Passes an API key's secret to a command.
+
 package provider
 
 import (

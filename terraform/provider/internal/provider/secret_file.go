@@ -1,3 +1,5 @@
+// Writes, moves and removes the files that store API key secrets.
+
 package provider
 
 import (
@@ -9,21 +11,21 @@ import (
 	"strings"
 )
 
-// secretMark is what every API key begins with.
-const secretMark = "mk_"
+// secretPrefix is the prefix of every API key's secret.
+const secretPrefix = "mk_"
 
-// secretFile is a file that takes an API key's secret whole, or not at all.
+// secretFile writes an API key's secret to a file atomically.
 type secretFile struct {
-	path  string
-	draft *os.File
-	// keepsOld leaves the key that was there beside the new one: it may be of another cluster.
-	keepsOld bool
+	path string
+	temp *os.File
+	// backUpOld saves the file's previous key with the suffix .old, because it may belong to another cluster.
+	backUpOld bool
 }
 
-// openSecretFile makes sure that a secret can be written, before there is one. Only another key is ever overwritten.
+// openSecretFile checks that a secret can be written to path, before the key is issued. It refuses to overwrite anything but another key.
 func openSecretFile(path string) (*secretFile, error) {
 	old, err := os.ReadFile(path)
-	if err == nil && len(old) > 0 && !strings.HasPrefix(string(old), secretMark) {
+	if err == nil && len(old) > 0 && !strings.HasPrefix(string(old), secretPrefix) {
 		return nil, fmt.Errorf("%s already exists and does not contain an API key. Use a different path, or move the existing file", path)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -32,37 +34,37 @@ func openSecretFile(path string) (*secretFile, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, err
 	}
-	// Nobody else may read it: CreateTemp sees to that.
-	draft, err := os.CreateTemp(filepath.Dir(path), ".meridian-key-*")
+	// CreateTemp makes the file readable only by its owner.
+	temp, err := os.CreateTemp(filepath.Dir(path), ".meridian-key-*")
 	if err != nil {
 		return nil, fmt.Errorf("%w. Check that the directory is writable", err)
 	}
-	return &secretFile{path: path, draft: draft}, nil
+	return &secretFile{path: path, temp: temp}, nil
 }
 
-func (f *secretFile) keep(secret string) error {
-	_, err := f.draft.WriteString(secret + "\n")
-	if err = errors.Join(err, f.draft.Sync(), f.draft.Close()); err != nil {
+func (f *secretFile) commit(secret string) error {
+	_, err := f.temp.WriteString(secret + "\n")
+	if err = errors.Join(err, f.temp.Sync(), f.temp.Close()); err != nil {
 		return err
 	}
-	if f.keepsOld {
+	if f.backUpOld {
 		if err := os.Rename(f.path, f.path+".old"); err != nil {
 			return err
 		}
 	}
-	return os.Rename(f.draft.Name(), f.path)
+	return os.Rename(f.temp.Name(), f.path)
 }
 
-// discard removes what was not kept.
+// discard removes the temporary file, unless it was committed.
 func (f *secretFile) discard() {
-	_ = f.draft.Close()
-	_ = os.Remove(f.draft.Name())
+	_ = f.temp.Close()
+	_ = os.Remove(f.temp.Name())
 }
 
-// keyIn has the id of the API key that a file has; empty: it has none.
-func keyIn(path string) string {
+// keyIDInFile returns the ID of the API key in a file, or "" if the file contains none.
+func keyIDInFile(path string) string {
 	secret, _ := os.ReadFile(path)
-	rest, isKey := strings.CutPrefix(string(secret), secretMark)
+	rest, isKey := strings.CutPrefix(string(secret), secretPrefix)
 	id, _, isWhole := strings.Cut(rest, "_")
 	if !isKey || !isWhole {
 		return ""
@@ -70,16 +72,16 @@ func keyIn(path string) string {
 	return id
 }
 
-// removeSecretFile removes a revoked key's file, unless it has another key by now.
+// removeSecretFile removes a revoked key's file, unless the file now contains another key.
 func removeSecretFile(path, id string) {
-	if keyIn(path) == id {
+	if keyIDInFile(path) == id {
 		_ = os.Remove(path)
 	}
 }
 
-// moveSecretFile has a key's file at another path, if it is at the old one. Nothing that is there already is lost.
+// moveSecretFile moves a key's file if it is still at the old path. It never overwrites an existing file.
 func moveSecretFile(from, to, id string) error {
-	if from == "" || filepath.Clean(from) == filepath.Clean(to) || keyIn(from) != id {
+	if from == "" || filepath.Clean(from) == filepath.Clean(to) || keyIDInFile(from) != id {
 		return nil
 	}
 	if _, err := os.Lstat(to); !errors.Is(err, fs.ErrNotExist) {

@@ -1,3 +1,5 @@
+// The min_regions attribute of meridian_stream.
+
 package provider
 
 import (
@@ -19,22 +21,22 @@ func minRegions() schema.Int64Attribute {
 			"in. This applies even if a publisher requests fewer regions. With `0`, each publisher chooses."}
 }
 
-// showMinRegions fills in what the cluster says, as far as the configuration says anything about it.
-func (m *streamModel) showMinRegions(settings *v1.StreamSettings, imported bool) {
+// setMinRegionsFrom copies min_regions from the cluster if the attribute is configured or being imported.
+func (m *streamModel) setMinRegionsFrom(settings *v1.StreamSettings, imported bool) {
 	if imported && settings.GetMinRegions() > 0 || !m.MinRegions.IsNull() {
 		m.MinRegions = types.Int64Value(int64(settings.GetMinRegions()))
 	}
 }
 
-func (m *streamModel) settleMinRegions(settings *v1.StreamSettings) {
+func (m *streamModel) applyMinRegionsTo(settings *v1.StreamSettings) {
 	if !m.MinRegions.IsNull() {
-		// The cluster refuses more than it has regions, and names them.
+		// The cluster rejects a number above its region count, with an error that lists the regions.
 		settings.MinRegions = uint32(min(m.MinRegions.ValueInt64(), math.MaxUint32))
 	}
 }
 
-// minRegionsUnknown is for an answer without the min_regions that were asked for: an older node drops what it does not know.
-func (m *streamModel) minRegionsUnknown() diag.DiagnosticWithPath {
+// minRegionsUnsupported returns the diagnostic for a response that lacks the requested min_regions. Older nodes drop unknown fields.
+func (m *streamModel) minRegionsUnsupported() diag.DiagnosticWithPath {
 	return diag.NewAttributeErrorDiagnostic(path.Root("min_regions"), "The stream "+m.title()+" does not wait for other regions",
 		"The node that handled the request runs an older version that does not support min_regions. All other settings were applied. "+
 			"Upgrade the cluster's nodes, then apply again.")

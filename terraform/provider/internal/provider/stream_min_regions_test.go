@@ -10,30 +10,30 @@ import (
 	"github.com/hashicorp/terraform-plugin-testing/statecheck"
 )
 
-const waiting = "resource \"meridian_stream\" \"orders\" {\n  name = \"orders\"\n  deletion_protection = false\n  min_regions = 2\n}\n"
+const minRegionsConfig = "resource \"meridian_stream\" \"orders\" {\n  name = \"orders\"\n  deletion_protection = false\n  min_regions = 2\n}\n"
 
-func (o *otherNode) minRegions() uint32 {
+func (o *fakeNode) minRegions() uint32 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.streams["orders"].GetSettings().GetMinRegions()
 }
 
-// Each step also plans once more, and fails where that plan is not empty.
-func TestHowManyRegionsAStreamWaitsFor(t *testing.T) {
+// Each step also fails if a second plan is not empty.
+func TestMinRegionsLifecycle(t *testing.T) {
 	t.Parallel()
-	node := &otherNode{}
+	node := &fakeNode{}
 	provider := node.serve(t)
-	are := func(wanted uint32) func() {
+	expectMinRegions := func(expected uint32) func() {
 		return func() {
-			if has := node.minRegions(); has != wanted {
-				t.Errorf("it waits for %d regions, not %d", has, wanted)
+			if actual := node.minRegions(); actual != expected {
+				t.Errorf("it waits for %d regions, not %d", actual, expected)
 			}
 		}
 	}
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
-		{Config: provider + waiting, PostApplyFunc: are(2)},
-		{ResourceName: orders, ImportState: true, ImportStateId: "default/orders", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name",
-			// What was left out is null here, and imported as it is; protection is on after an import.
+		{Config: provider + minRegionsConfig, PostApplyFunc: expectMinRegions(2)},
+		{ResourceName: streamAddress, ImportState: true, ImportStateId: "default/orders", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name",
+			// An import fills in the omitted partitions, and turns deletion_protection on.
 			ImportStateVerifyIgnore: []string{"partitions", "deletion_protection"}},
 		{
 			PreConfig: func() {
@@ -41,10 +41,10 @@ func TestHowManyRegionsAStreamWaitsFor(t *testing.T) {
 				defer node.mu.Unlock()
 				node.streams["orders"].Settings.MinRegions = 3
 			},
-			Config: provider + waiting, ConfigPlanChecks: does(plancheck.ResourceActionUpdate), PostApplyFunc: are(2),
+			Config: provider + minRegionsConfig, ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate), PostApplyFunc: expectMinRegions(2),
 		},
 		// Removing the attribute resets it.
-		{Config: provider + ordersOf(5), PostApplyFunc: are(0), ConfigStateChecks: []statecheck.StateCheck{has("min_regions", knownvalue.Null())}},
+		{Config: provider + ordersConfig(5), PostApplyFunc: expectMinRegions(0), ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("min_regions", knownvalue.Null())}},
 		// A value set outside Terraform is kept while the attribute is not configured, even if other attributes change.
 		{
 			PreConfig: func() {
@@ -52,29 +52,29 @@ func TestHowManyRegionsAStreamWaitsFor(t *testing.T) {
 				defer node.mu.Unlock()
 				node.streams["orders"].Settings.MinRegions = 2
 			},
-			Config: provider + ordersOf(6), PostApplyFunc: are(2),
+			Config: provider + ordersConfig(6), PostApplyFunc: expectMinRegions(2),
 		},
 		{Config: provider + "resource \"meridian_stream\" \"orders\" {\n  name = \"orders\"\n  min_regions = -1\n}\n", ExpectError: regexp.MustCompile(`(?s)min_regions.*at\s+least\s+0`)},
-		{Config: provider + "resource \"meridian_stream\" \"orders\" {\n  name = \"orders\"\n  deletion_protection = false\n  min_regions = 0\n}\n", PostApplyFunc: are(0)},
+		{Config: provider + "resource \"meridian_stream\" \"orders\" {\n  name = \"orders\"\n  deletion_protection = false\n  min_regions = 0\n}\n", PostApplyFunc: expectMinRegions(0)},
 	}})
 }
 
-// The stream stays, without being replaced, and each plan shows what it lacks.
-func TestAnOlderClusterWaitsForNoRegions(t *testing.T) {
+// On a cluster without min_regions, the stream is not replaced, and every plan shows the missing setting.
+func TestMinRegionsOnOlderCluster(t *testing.T) {
 	t.Parallel()
-	node := &otherNode{dropsMinRegions: true}
+	node := &fakeNode{dropsMinRegions: true}
 	provider := node.serve(t)
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
-		{Config: provider + waiting, ExpectNonEmptyPlan: true},
-		{Config: provider + waiting, ExpectError: regexp.MustCompile(`(?s)does\s+not\s+wait\s+for\s+other\s+regions.*Upgrade\s+the\s+cluster's\s+nodes`)},
+		{Config: provider + minRegionsConfig, ExpectNonEmptyPlan: true},
+		{Config: provider + minRegionsConfig, ExpectError: regexp.MustCompile(`(?s)does\s+not\s+wait\s+for\s+other\s+regions.*Upgrade\s+the\s+cluster's\s+nodes`)},
 		{
 			PreConfig: func() {
 				node.mu.Lock()
 				defer node.mu.Unlock()
 				node.dropsMinRegions = false
 			},
-			Config: provider + waiting, ConfigPlanChecks: does(plancheck.ResourceActionUpdate),
-			ConfigStateChecks: []statecheck.StateCheck{has("id", knownvalue.StringExact("1"))},
+			Config: provider + minRegionsConfig, ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("id", knownvalue.StringExact("1"))},
 		},
 	}})
 }

@@ -1,3 +1,5 @@
+// Deletion protection for streams.
+
 package provider
 
 import (
@@ -10,15 +12,15 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 )
 
-// plannedProtection decides whether the cluster is to protect the stream. Terraform's own check uses deletion_protection, which a refresh never
-// changes, so turning the cluster's protection off by hand does not let Terraform delete the stream.
+// plannedProtection returns the planned effective_deletion_protection of a stream. Terraform's own check uses deletion_protection, which
+// a refresh never changes, so turning the cluster's protection off by hand does not let Terraform delete the stream.
 func (r *streamResource) plannedProtection(ctx context.Context, config tfsdk.Config, state, plan *streamModel, diags *diag.Diagnostics) types.Bool {
 	if !plan.DeletionProtection.ValueBool() {
 		return plan.DeletionProtection
 	}
 	var configured types.Bool
 	diags.Append(config.GetAttribute(ctx, path.Root("deletion_protection"), &configured)...)
-	// Like every setting that is not configured, it stays as the cluster has it.
+	// Like every setting that is not configured, the protection keeps its value in the cluster.
 	isUnmanaged := configured.IsNull() && state.DeletionProtection.ValueBool() && !state.EffectiveProtection.IsNull()
 	if isUnmanaged || state.EffectiveProtection.ValueBool() {
 		return state.EffectiveProtection
@@ -27,19 +29,19 @@ func (r *streamResource) plannedProtection(ctx context.Context, config tfsdk.Con
 }
 
 // canProtect reports whether every node enforces deletion protection. It is unknown until the provider is configured.
-func (w *world) canProtect(ctx context.Context, diags *diag.Diagnostics) types.Bool {
-	supported, err := w.supports(ctx, deletionProtectionLevel)
+func (c *clusterClient) canProtect(ctx context.Context, diags *diag.Diagnostics) types.Bool {
+	supported, err := c.supports(ctx, deletionProtectionLevel)
 	if err == nil {
 		return types.BoolValue(supported)
 	}
-	if !errors.Is(err, errUnknownYet) {
+	if !errors.Is(err, errUnconfigured) {
 		report(diags, "The cluster's version could not be read", err, nil)
 	}
 	return types.BoolUnknown()
 }
 
-// refuseIfProtected is for a stream that is to be deleted.
-func (m *streamModel) refuseIfProtected(diags *diag.Diagnostics) {
+// rejectIfProtected reports an error if the stream is protected from deletion.
+func (m *streamModel) rejectIfProtected(diags *diag.Diagnostics) {
 	if m.DeletionProtection.ValueBool() {
 		diags.AddAttributeError(path.Root("deletion_protection"), "The stream "+m.title()+" is protected from deletion",
 			"Deleting the stream would delete its events in every region.\n\n"+

@@ -1,3 +1,5 @@
+// The meridian_stream resource.
+
 package provider
 
 import (
@@ -25,14 +27,14 @@ import (
 )
 
 const (
-	// usualPartitions is what a stream gets that names no number, as by `meridian stream create`.
-	usualPartitions = 4
-	mostPartitions  = 1024
-	// seenVersion is the private note of the version that the state shows: nothing newer is overwritten.
-	seenVersion = "version"
+	// defaultPartitions matches the default of `meridian stream create`.
+	defaultPartitions = 4
+	maxPartitions     = 1024
+	// versionKey is the private state key for the stream version that was last read. An update never overwrites a newer version.
+	versionKey = "version"
 )
 
-type streamResource struct{ managed }
+type streamResource struct{ baseResource }
 
 type streamModel struct {
 	Tenant              types.String `tfsdk:"tenant"`
@@ -57,7 +59,7 @@ type streamIdentity struct {
 
 func (m *streamModel) identity() streamIdentity { return streamIdentity{m.Tenant, m.Name} }
 
-// title is how people name the stream.
+// title returns TENANT/NAME, which is used in messages and as the import ID.
 func (m *streamModel) title() string {
 	return m.Tenant.ValueString() + "/" + m.Name.ValueString()
 }
@@ -71,17 +73,17 @@ func (r *streamResource) Metadata(_ context.Context, req resource.MetadataReques
 }
 
 func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
-	kept := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
+	useState := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A stream, the equivalent of a Kafka topic. Terraform leaves settings that you never configured unchanged, and resets a setting to " +
 			"its default when you remove it. `partitions` and `labels` hold the configured values; " +
 			"`effective_partitions` and `effective_labels` hold the values in the cluster. Import it by the ID `TENANT/NAME` or `NAME`.",
 		Attributes: map[string]schema.Attribute{
-			"tenant": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: kept, Validators: []validator.String{isName{"tenant"}},
+			"tenant": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: useState, Validators: []validator.String{nameValidator{"tenant"}},
 				MarkdownDescription: "Tenant that the stream belongs to. Defaults to the provider's tenant. Changing it replaces the stream."},
-			"name": schema.StringAttribute{Required: true, Validators: []validator.String{isName{"stream"}},
+			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"stream"}},
 				MarkdownDescription: "Name of the stream, unique within its tenant. Changing it replaces the stream."},
-			"partitions": schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Between(1, mostPartitions)},
+			"partitions": schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Between(1, maxPartitions)},
 				MarkdownDescription: "Number of partitions, from 1 to 1,024. Defaults to 4 for a new stream. " +
 					"You can only increase the number, which moves some keys to other partitions."},
 			"labels": schema.MapAttribute{Optional: true, ElementType: types.StringType,
@@ -97,7 +99,7 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 					"For a stream that already exists, the cluster enforces protection only after you set this explicitly."},
 			"effective_deletion_protection": schema.BoolAttribute{Computed: true,
 				MarkdownDescription: "Whether the cluster refuses to delete the stream, for any client. Always `false` while any node runs version 0.2.0 or older."},
-			"id": schema.StringAttribute{Computed: true, PlanModifiers: kept,
+			"id": schema.StringAttribute{Computed: true, PlanModifiers: useState,
 				MarkdownDescription: "Numeric ID of the stream. A stream that is recreated with the same name gets a new ID."},
 			"effective_partitions": schema.Int64Attribute{Computed: true, MarkdownDescription: "Current number of partitions."},
 			"effective_labels": schema.MapAttribute{Computed: true, ElementType: types.StringType,
@@ -113,41 +115,41 @@ func (r *streamResource) IdentitySchema(_ context.Context, _ resource.IdentitySc
 	}}
 }
 
-// ModifyPlan refuses what cannot be done while there is still a plan to change, and fills in what is known beforehand.
+// ModifyPlan rejects impossible changes at plan time, and fills in the computed values that are already known.
 func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan streamModel
-	if !req.State.Raw.IsNull() && !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !req.State.Raw.IsNull() && !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
 	if req.Plan.Raw.IsNull() {
-		if state.refuseIfProtected(&resp.Diagnostics); !resp.Diagnostics.HasError() {
+		if state.rejectIfProtected(&resp.Diagnostics); !resp.Diagnostics.HasError() {
 			resp.Diagnostics.AddWarning("The stream "+state.title()+" will be deleted with its events", "The events are deleted in every region. "+
 				"If you only changed the block's name or key, add a `moved` block.")
 		}
 		return
 	}
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
 	isNew := req.State.Raw.IsNull()
-	if isNew && plan.Tenant.IsUnknown() && r.world != nil {
+	if isNew && plan.Tenant.IsUnknown() && r.clusterClient != nil {
 		var configured types.String
 		resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("tenant"), &configured)...)
 		if configured.IsNull() {
 			tenant, err := r.tenant(ctx)
 			if err == nil {
 				plan.Tenant = types.StringValue(tenant)
-			} else if !errors.Is(err, errUnknownYet) {
-				resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The stream needs a tenant", words(err))
+			} else if !errors.Is(err, errUnconfigured) {
+				resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The stream needs a tenant", errorDetail(err))
 				return
 			}
 		}
 	}
-	wanted := plan.withDefaultsForRemoved(&state)
+	desired := plan.withDefaultsForRemoved(&state)
 	if !isNew {
 		state.planReplacement(&plan, resp)
-		state.refuseFewerPartitions(&plan, &resp.Diagnostics)
-		state.warnOfLoss(wanted, &resp.Diagnostics)
+		state.rejectFewerPartitions(&plan, &resp.Diagnostics)
+		state.warnOfLoss(desired, &resp.Diagnostics)
 		if plan.Partitions.IsNull() && !state.Partitions.IsNull() && len(resp.RequiresReplace) == 0 {
 			resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" keeps its partitions",
 				fmt.Sprintf("Partitions cannot be removed, so the stream still has %d after you remove this attribute.", state.EffectivePartitions.ValueInt64()))
@@ -156,13 +158,13 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	plan.EffectiveProtection = r.plannedProtection(ctx, req.Config, &state, &plan, &resp.Diagnostics)
 	plan.EffectivePartitions = plan.Partitions
 	if plan.Partitions.IsNull() {
-		plan.EffectivePartitions = types.Int64Value(usualPartitions)
+		plan.EffectivePartitions = types.Int64Value(defaultPartitions)
 	}
 	if !isNew && (plan.Partitions.IsNull() || plan.Partitions.Equal(state.Partitions)) {
 		plan.EffectivePartitions = state.EffectivePartitions
 	}
-	plan.EffectiveLabels = wanted.Labels
-	if wanted.Labels.IsNull() {
+	plan.EffectiveLabels = desired.Labels
+	if desired.Labels.IsNull() {
 		plan.EffectiveLabels = types.MapValueMust(types.StringType, nil)
 		if !isNew {
 			plan.EffectiveLabels = state.EffectiveLabels
@@ -173,46 +175,47 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 
 // withDefaultsForRemoved returns a copy in which each setting that the state has and the plan lacks is spelled out as its default.
 func (m streamModel) withDefaultsForRemoved(state *streamModel) *streamModel {
-	resetIfRemoved(&m.RetentionMs, state.RetentionMs, types.Int64Value(noBound))
-	resetIfRemoved(&m.RetentionBytes, state.RetentionBytes, types.Int64Value(noBound))
+	resetIfRemoved(&m.RetentionMs, state.RetentionMs, types.Int64Value(unlimited))
+	resetIfRemoved(&m.RetentionBytes, state.RetentionBytes, types.Int64Value(unlimited))
 	resetIfRemoved(&m.RegionRetention, state.RegionRetention, types.MapValueMust(regionRetentionType, nil))
 	resetIfRemoved(&m.MinRegions, state.MinRegions, types.Int64Value(0))
 	resetIfRemoved(&m.Labels, state.Labels, types.MapValueMust(types.StringType, nil))
 	return &m
 }
 
-func resetIfRemoved[V attr.Value](planned *V, prior, byDefault V) {
+func resetIfRemoved[V attr.Value](planned *V, prior, defaultValue V) {
 	if (*planned).IsNull() && !prior.IsNull() {
-		*planned = byDefault
+		*planned = defaultValue
 	}
 }
 
-// planReplacement has the stream replaced where it would be another one.
+// planReplacement replaces the stream if its name or tenant changes.
 func (m *streamModel) planReplacement(plan *streamModel, resp *resource.ModifyPlanResponse) {
 	for name, change := range map[string][2]types.String{"name": {m.Name, plan.Name}, "tenant": {m.Tenant, plan.Tenant}} {
 		if change[0].Equal(change[1]) {
 			continue
 		}
 		resp.RequiresReplace.Append(path.Root(name))
-		m.refuseIfProtected(&resp.Diagnostics)
+		m.rejectIfProtected(&resp.Diagnostics)
 		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The stream "+m.title()+" will be deleted with its events",
 			"The name and the tenant of a stream cannot be changed. The replacement stream starts empty.")
 	}
 }
 
-func (m *streamModel) refuseFewerPartitions(plan *streamModel, diags *diag.Diagnostics) {
-	has, wanted := m.EffectivePartitions.ValueInt64(), plan.Partitions
-	// Where others gave it more than is configured, that has been said, and is no reason to plan nothing at all.
-	if wanted.Equal(m.Partitions) || !m.Name.Equal(plan.Name) || !m.Tenant.Equal(plan.Tenant) || wanted.IsNull() || wanted.IsUnknown() || wanted.ValueInt64() >= has {
+func (m *streamModel) rejectFewerPartitions(plan *streamModel, diags *diag.Diagnostics) {
+	actual, desired := m.EffectivePartitions.ValueInt64(), plan.Partitions
+	// An unchanged value is accepted even if partitions were added outside Terraform. Read has already warned about that, and it must not
+	// block the plan.
+	if desired.Equal(m.Partitions) || !m.Name.Equal(plan.Name) || !m.Tenant.Equal(plan.Tenant) || desired.IsNull() || desired.IsUnknown() || desired.ValueInt64() >= actual {
 		return
 	}
 	diags.AddAttributeError(path.Root("partitions"), "Cannot reduce the number of partitions",
 		fmt.Sprintf("%s has %d partitions, but the configuration sets %d. Set partitions = %d, or create a new stream and publish to it instead.",
-			m.title(), has, wanted.ValueInt64(), has))
+			m.title(), actual, desired.ValueInt64(), actual))
 }
 
-// show fills in what the cluster says. What the configuration leaves out stays out.
-func (m *streamModel) show(ctx context.Context, stream *v1.Stream) diag.Diagnostics {
+// setFrom copies the stream's settings from the cluster's response. Attributes that are not configured stay null.
+func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagnostics {
 	settings := stream.GetSettings()
 	imported := m.ID.IsNull()
 	m.ID = types.StringValue(strconv.FormatUint(stream.GetId(), 10))
@@ -234,22 +237,22 @@ func (m *streamModel) show(ctx context.Context, stream *v1.Stream) diag.Diagnost
 		m.DeletionProtection = types.BoolValue(true)
 	}
 	m.EffectiveProtection = types.BoolValue(settings.GetDeletionProtection())
-	m.showMinRegions(settings, imported)
-	diags.Append(m.showRetention(ctx, settings, imported)...)
+	m.setMinRegionsFrom(settings, imported)
+	diags.Append(m.setRetentionFrom(ctx, settings, imported)...)
 	return diags
 }
 
-// settle puts what is configured into settings; the rest of them stays.
-func (m *streamModel) settle(ctx context.Context, settings *v1.StreamSettings) diag.Diagnostics {
-	// Others may have given it more.
+// applyTo writes the configured attributes into settings, and leaves the other fields unchanged.
+func (m *streamModel) applyTo(ctx context.Context, settings *v1.StreamSettings) diag.Diagnostics {
+	// Partitions may have been added outside Terraform.
 	if !m.Partitions.IsNull() {
 		settings.Partitions = max(settings.Partitions, uint32(m.Partitions.ValueInt64()))
 	}
 	if protected := m.EffectiveProtection.ValueBool(); protected != settings.GetDeletionProtection() {
 		settings.DeletionProtection = &protected
 	}
-	m.settleMinRegions(settings)
-	diags := m.settleRetention(ctx, settings)
+	m.applyMinRegionsTo(settings)
+	diags := m.applyRetentionTo(ctx, settings)
 	if m.Labels.IsNull() {
 		return diags
 	}
@@ -258,8 +261,8 @@ func (m *streamModel) settle(ctx context.Context, settings *v1.StreamSettings) d
 	return diags
 }
 
-// streamBlame says which attribute a refusal is about.
-var streamBlame = blame{
+// streamErrorPaths maps the reasons of stream errors to attributes.
+var streamErrorPaths = errorPaths{
 	"BAD_NAME":            path.Root("name"),
 	"STREAM_EXISTS":       path.Root("name"),
 	"BAD_PARTITION_COUNT": path.Root("partitions"),
@@ -268,71 +271,71 @@ var streamBlame = blame{
 
 func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan streamModel
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
 	if plan.Tenant.IsUnknown() {
 		tenant, err := r.tenant(ctx)
 		if err != nil {
-			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The stream needs a tenant", words(err))
+			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The stream needs a tenant", errorDetail(err))
 			return
 		}
 		plan.Tenant = types.StringValue(tenant)
 	}
 	settings := &v1.StreamSettings{}
-	if !into(&resp.Diagnostics, plan.settle(ctx, settings)) {
+	if !appendOK(&resp.Diagnostics, plan.applyTo(ctx, settings)) {
 		return
 	}
 	if settings.Partitions == 0 {
-		settings.Partitions = usualPartitions
+		settings.Partitions = defaultPartitions
 	}
-	var there *v1.Stream
-	var answer *v1.CreateStreamResponse
-	err := r.oneByOne.hold("stream "+plan.title(), func(*bool) (err error) {
-		// The call would take over one that is just alike, and whoever deletes it here would delete somebody's events.
-		if there, err = r.streamNow(ctx, plan.Tenant.ValueString(), plan.Name.ValueString()); err != nil || there != nil {
+	var existing *v1.Stream
+	var response *v1.CreateStreamResponse
+	err := r.locks.withLock("stream "+plan.title(), func(*bool) (err error) {
+		// CreateStream would silently adopt a stream with identical settings, and a later destroy would delete another application's events.
+		if existing, err = r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString()); err != nil || existing != nil {
 			return err
 		}
-		answer, err = r.streams.CreateStream(ctx, &v1.CreateStreamRequest{Stream: plan.ref(), Settings: settings, TimeoutMs: r.timeout()})
+		response, err = r.streams.CreateStream(ctx, &v1.CreateStreamRequest{Stream: plan.ref(), Settings: settings, TimeoutMs: r.timeoutMs()})
 		return err
 	})
-	if there != nil || is(err, "STREAM_EXISTS") {
+	if existing != nil || hasReason(err, "STREAM_EXISTS") {
 		resp.Diagnostics.AddAttributeError(path.Root("name"), "The stream "+plan.title()+" already exists",
 			"If another application uses this stream, choose a different name. "+howToImport("meridian_stream", plan.title()))
 		return
 	}
 	if err != nil {
-		report(&resp.Diagnostics, "The stream "+plan.title()+" was not created", err, streamBlame)
+		report(&resp.Diagnostics, "The stream "+plan.title()+" was not created", err, streamErrorPaths)
 		return
 	}
-	warnOfUnheard(&resp.Diagnostics, plan.title(), answer.GetUnheard())
-	r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), answer.GetStream())
-	wanted := plan.MinRegions
-	resp.Diagnostics.Append(plan.show(ctx, answer.GetStream())...)
-	if !plan.MinRegions.Equal(wanted) {
-		// An error would have Terraform replace the stream. The next plan shows the difference.
-		unknown := plan.minRegionsUnknown()
+	warnOfUnconfirmed(&resp.Diagnostics, plan.title(), response.GetUnheard())
+	r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), response.GetStream())
+	desired := plan.MinRegions
+	resp.Diagnostics.Append(plan.setFrom(ctx, response.GetStream())...)
+	if !plan.MinRegions.Equal(desired) {
+		// An error would make Terraform replace the stream, so only warn. The next plan shows the difference.
+		unknown := plan.minRegionsUnsupported()
 		resp.Diagnostics.AddAttributeWarning(unknown.Path(), unknown.Summary(), unknown.Detail())
-		plan.MinRegions = wanted
+		plan.MinRegions = desired
 	}
-	resp.Diagnostics.Append(resp.Private.SetKey(ctx, seenVersion, versionNote(answer.GetStream()))...)
+	resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(response.GetStream()))...)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, plan.identity())...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func (r *streamResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var state streamModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, state.identity())...)
 	stream, err := r.stream(ctx, state.Tenant.ValueString(), state.Name.ValueString())
 	if err != nil {
-		report(&resp.Diagnostics, "The stream "+state.title()+" could not be read", err, streamBlame)
+		report(&resp.Diagnostics, "The stream "+state.title()+" could not be read", err, streamErrorPaths)
 		return
 	}
 	if id := state.ID.ValueString(); stream != nil && id != "" && id != strconv.FormatUint(stream.GetId(), 10) {
@@ -344,147 +347,147 @@ func (r *streamResource) Read(ctx context.Context, req resource.ReadRequest, res
 		resp.State.RemoveResource(ctx)
 		return
 	}
-	resp.Diagnostics.Append(state.show(ctx, stream)...)
-	if has := state.EffectivePartitions.ValueInt64(); !state.Partitions.IsNull() && state.Partitions.ValueInt64() < has {
+	resp.Diagnostics.Append(state.setFrom(ctx, stream)...)
+	if actual := state.EffectivePartitions.ValueInt64(); !state.Partitions.IsNull() && state.Partitions.ValueInt64() < actual {
 		resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" has more partitions than are configured",
-			fmt.Sprintf("The number of partitions was increased to %d outside Terraform, and cannot be reduced. Set partitions = %d.", has, has))
+			fmt.Sprintf("The number of partitions was increased to %d outside Terraform, and cannot be reduced. Set partitions = %d.", actual, actual))
 	}
-	resp.Diagnostics.Append(resp.Private.SetKey(ctx, seenVersion, versionNote(stream))...)
+	resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(stream))...)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func (r *streamResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var state, plan streamModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) || !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
-	note, diags := req.Private.GetKey(ctx, seenVersion)
-	if !into(&resp.Diagnostics, diags) {
+	encoded, diags := req.Private.GetKey(ctx, versionKey)
+	if !appendOK(&resp.Diagnostics, diags) {
 		return
 	}
-	seen, _ := strconv.ParseUint(string(note), 10, 64)
-	stream, diags := r.change(ctx, plan.withDefaultsForRemoved(&state), seen)
-	if !into(&resp.Diagnostics, diags) {
+	expectedVersion, _ := strconv.ParseUint(string(encoded), 10, 64)
+	stream, diags := r.updateStream(ctx, plan.withDefaultsForRemoved(&state), expectedVersion)
+	if !appendOK(&resp.Diagnostics, diags) {
 		return
 	}
 	if stream != nil {
 		r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), stream)
-		resp.Diagnostics.Append(plan.show(ctx, stream)...)
-		resp.Diagnostics.Append(resp.Private.SetKey(ctx, seenVersion, versionNote(stream))...)
+		resp.Diagnostics.Append(plan.setFrom(ctx, stream)...)
+		resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(stream))...)
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, plan.identity())...)
 }
 
-// change gives the stream its planned settings, unless it is no longer the one that the plan saw. Nil: it has them.
-func (r *streamResource) change(ctx context.Context, plan *streamModel, seen uint64) (*v1.Stream, diag.Diagnostics) {
+// updateStream applies the planned settings, unless the stream has changed since the plan. It returns nil if the stream already has them.
+func (r *streamResource) updateStream(ctx context.Context, plan *streamModel, expectedVersion uint64) (*v1.Stream, diag.Diagnostics) {
 	var diags diag.Diagnostics
-	now, err := r.streamNow(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
-	if err != nil || now == nil {
+	current, err := r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
+	if err != nil || current == nil {
 		if err == nil {
 			err = fmt.Errorf("the stream was deleted after the plan was created. Plan and apply again to recreate it")
 		}
-		report(&diags, "The stream "+plan.title()+" was not changed", err, streamBlame)
+		report(&diags, "The stream "+plan.title()+" was not changed", err, streamErrorPaths)
 		return nil, diags
 	}
-	settings := proto.Clone(now.GetSettings()).(*v1.StreamSettings)
-	if !into(&diags, plan.settle(ctx, settings)) || proto.Equal(settings, now.GetSettings()) {
+	settings := proto.Clone(current.GetSettings()).(*v1.StreamSettings)
+	if !appendOK(&diags, plan.applyTo(ctx, settings)) || proto.Equal(settings, current.GetSettings()) {
 		return nil, diags
 	}
-	answer, err := r.streams.UpdateStream(ctx, &v1.UpdateStreamRequest{
-		Stream: plan.ref(), Settings: settings, ExpectedVersion: seen, HasRegionRetention: true, HasMinRegions: true,
+	response, err := r.streams.UpdateStream(ctx, &v1.UpdateStreamRequest{
+		Stream: plan.ref(), Settings: settings, ExpectedVersion: expectedVersion, HasRegionRetention: true, HasMinRegions: true,
 	})
-	if is(err, "VERSION_CONFLICT") {
-		// Or it was this very call, and only its first answer was lost.
+	if hasReason(err, "VERSION_CONFLICT") {
+		// The conflict may come from a retry of this call, after its first response was lost.
 		if !settings.GetDeletionProtection() {
-			// Answers omit false.
+			// Responses omit a false value.
 			settings.DeletionProtection = nil
 		}
-		again, readErr := r.streamNow(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
-		if readErr == nil && again != nil && proto.Equal(settings, again.GetSettings()) {
-			return again, diags
+		reread, readErr := r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
+		if readErr == nil && reread != nil && proto.Equal(settings, reread.GetSettings()) {
+			return reread, diags
 		}
 		err = fmt.Errorf("the stream was modified after the plan was created, and this apply would overwrite that change. Plan again and review the difference")
 	}
 	if err != nil {
-		report(&diags, "The stream "+plan.title()+" was not changed", err, streamBlame)
-	} else if answer.GetStream().GetSettings().GetMinRegions() != settings.GetMinRegions() {
-		diags.Append(plan.minRegionsUnknown())
+		report(&diags, "The stream "+plan.title()+" was not changed", err, streamErrorPaths)
+	} else if response.GetStream().GetSettings().GetMinRegions() != settings.GetMinRegions() {
+		diags.Append(plan.minRegionsUnsupported())
 	}
-	return answer.GetStream(), diags
+	return response.GetStream(), diags
 }
 
 func (r *streamResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state streamModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
-	if state.refuseIfProtected(&resp.Diagnostics); resp.Diagnostics.HasError() {
+	if state.rejectIfProtected(&resp.Diagnostics); resp.Diagnostics.HasError() {
 		return
 	}
 	id, _ := strconv.ParseUint(state.ID.ValueString(), 10, 64)
-	answer, err := r.deleteStream(ctx, state.ref(), id)
+	response, err := r.deleteStream(ctx, state.ref(), id)
 	switch {
-	case is(err, "STREAM_NOT_FOUND"), is(err, "TENANT_NOT_FOUND"):
-	case is(err, "STREAM_RECREATED"):
+	case hasReason(err, "STREAM_NOT_FOUND"), hasReason(err, "TENANT_NOT_FOUND"):
+	case hasReason(err, "STREAM_RECREATED"):
 		resp.Diagnostics.AddWarning("The stream "+state.title()+" was recreated outside Terraform",
 			"The stream in the state no longer exists. Terraform did not delete the new stream.")
 	case err != nil:
-		report(&resp.Diagnostics, "The stream "+state.title()+" was not deleted", err, streamBlame)
+		report(&resp.Diagnostics, "The stream "+state.title()+" was not deleted", err, streamErrorPaths)
 		return
 	}
-	warnOfUnheard(&resp.Diagnostics, state.title(), answer.GetUnheard())
-	r.streamsOf(state.Tenant.ValueString()).drop(state.Name.ValueString())
+	warnOfUnconfirmed(&resp.Diagnostics, state.title(), response.GetUnheard())
+	r.streamsOf(state.Tenant.ValueString()).remove(state.Name.ValueString())
 }
 
 func (r *streamResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	var wanted streamIdentity
+	var desired streamIdentity
 	if req.ID != "" {
-		wanted.Name = types.StringValue(req.ID)
-		if tenant, name, apart := strings.Cut(req.ID, "/"); apart {
-			wanted.Tenant, wanted.Name = types.StringValue(tenant), types.StringValue(name)
+		desired.Name = types.StringValue(req.ID)
+		if tenant, name, found := strings.Cut(req.ID, "/"); found {
+			desired.Tenant, desired.Name = types.StringValue(tenant), types.StringValue(name)
 		}
-	} else if !into(&resp.Diagnostics, req.Identity.Get(ctx, &wanted)) {
+	} else if !appendOK(&resp.Diagnostics, req.Identity.Get(ctx, &desired)) {
 		return
 	}
-	if wanted.Tenant.IsNull() {
+	if desired.Tenant.IsNull() {
 		tenant, err := r.tenant(ctx)
 		if err != nil {
-			report(&resp.Diagnostics, "Include the tenant in the import ID: TENANT/"+wanted.Name.ValueString(), err, nil)
+			report(&resp.Diagnostics, "Include the tenant in the import ID: TENANT/"+desired.Name.ValueString(), err, nil)
 			return
 		}
-		wanted.Tenant = types.StringValue(tenant)
+		desired.Tenant = types.StringValue(tenant)
 	}
-	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("tenant"), wanted.Tenant)...)
-	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("name"), wanted.Name)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, wanted)...)
+	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("tenant"), desired.Tenant)...)
+	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("name"), desired.Name)...)
+	resp.Diagnostics.Append(resp.Identity.Set(ctx, desired)...)
 }
 
-// versionNote is the stream's version as private state keeps it: JSON.
-func versionNote(stream *v1.Stream) []byte {
+// encodeVersion encodes the stream's version as JSON, which private state requires.
+func encodeVersion(stream *v1.Stream) []byte {
 	return strconv.AppendUint(nil, stream.GetVersion(), 10)
 }
 
-// howToImport says how something that is there already comes under Terraform.
+// howToImport returns instructions for importing an existing resource.
 func howToImport(kind, id string) string {
 	return fmt.Sprintf("To manage it with this configuration, import it. The next plan then shows any differences:\n\nimport {\n  to = %s.NAME\n  id = %q\n}\n\n"+
 		"If this configuration already manages it and you only renamed the block, add a `moved` block instead.", kind, id)
 }
 
-// warnOfUnheard names the nodes that may not know of a change yet.
-func warnOfUnheard(diags *diag.Diagnostics, title string, unheard []*v1.UnheardNode) {
-	if len(unheard) == 0 {
+// warnOfUnconfirmed warns about the nodes that have not confirmed a change yet.
+func warnOfUnconfirmed(diags *diag.Diagnostics, title string, unconfirmed []*v1.UnheardNode) {
+	if len(unconfirmed) == 0 {
 		return
 	}
-	nodes := make([]string, 0, len(unheard))
-	for _, node := range unheard {
+	nodes := make([]string, 0, len(unconfirmed))
+	for _, node := range unconfirmed {
 		nodes = append(nodes, fmt.Sprintf("%d (%s)", node.GetId(), node.GetRegion()))
 	}
 	diags.AddWarning("Some nodes have not yet applied the change to the stream "+title,

@@ -1,3 +1,5 @@
+// Tests of meridian_stream against a real cluster.
+
 package provider
 
 import (
@@ -15,129 +17,129 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-const orders = "meridian_stream.orders"
+const streamAddress = "meridian_stream.orders"
 
-// streamConfig is a stream with further attributes, lines of HCL.
-func streamConfig(w *testWorld, name, more string) string {
-	return w.provider() + fmt.Sprintf("resource \"meridian_stream\" \"orders\" {\n  name = %q\n%s\n}\n", name, more)
+// streamConfig configures one stream, with extra attributes given as lines of HCL.
+func streamConfig(c *testCluster, name, more string) string {
+	return c.provider() + fmt.Sprintf("resource \"meridian_stream\" \"orders\" {\n  name = %q\n%s\n}\n", name, more)
 }
 
-func does(action plancheck.ResourceActionType) resource.ConfigPlanChecks {
-	return resource.ConfigPlanChecks{PreApply: []plancheck.PlanCheck{plancheck.ExpectResourceAction(orders, action)}}
+func expectStreamAction(action plancheck.ResourceActionType) resource.ConfigPlanChecks {
+	return resource.ConfigPlanChecks{PreApply: []plancheck.PlanCheck{plancheck.ExpectResourceAction(streamAddress, action)}}
 }
 
-func has(attribute string, value knownvalue.Check) statecheck.StateCheck {
-	return statecheck.ExpectKnownValue(orders, tfjsonpath.New(attribute), value)
+func expectStreamValue(attribute string, value knownvalue.Check) statecheck.StateCheck {
+	return statecheck.ExpectKnownValue(streamAddress, tfjsonpath.New(attribute), value)
 }
 
-// Each step also plans once more, and fails where that plan is not empty.
-func TestAStreamLives(t *testing.T) {
+// Each step also fails if a second plan is not empty.
+func TestStreamLifecycle(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	owned := map[string]knownvalue.Check{"team": knownvalue.StringExact("shop")}
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{
-			Config:           streamConfig(w, "lives", ""),
-			ConfigPlanChecks: does(plancheck.ResourceActionCreate),
+			Config:           streamConfig(c, "lives", ""),
+			ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionCreate),
 			ConfigStateChecks: []statecheck.StateCheck{
-				has("tenant", knownvalue.StringExact("default")),
-				has("partitions", knownvalue.Null()), has("effective_partitions", knownvalue.Int64Exact(4)),
-				has("deletion_protection", knownvalue.Bool(true)), has("effective_deletion_protection", knownvalue.Bool(true)),
+				expectStreamValue("tenant", knownvalue.StringExact("default")),
+				expectStreamValue("partitions", knownvalue.Null()), expectStreamValue("effective_partitions", knownvalue.Int64Exact(4)),
+				expectStreamValue("deletion_protection", knownvalue.Bool(true)), expectStreamValue("effective_deletion_protection", knownvalue.Bool(true)),
 			},
 		},
 		{
-			Config:            streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }"),
-			ConfigPlanChecks:  does(plancheck.ResourceActionUpdate),
-			ConfigStateChecks: []statecheck.StateCheck{has("effective_partitions", knownvalue.Int64Exact(6)), has("effective_labels", knownvalue.MapExact(owned))},
+			Config:            streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }"),
+			ConfigPlanChecks:  expectStreamAction(plancheck.ResourceActionUpdate),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("effective_partitions", knownvalue.Int64Exact(6)), expectStreamValue("effective_labels", knownvalue.MapExact(owned))},
 		},
 		{
-			Config: streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }\n"+
+			Config: streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }\n"+
 				"retention_ms = 604800000\nretention_bytes = -1\nregion_retention = { eu = { retention_ms = 86400000 }, ap = { retention_ms = -1 } }"),
-			ConfigPlanChecks:  does(plancheck.ResourceActionUpdate),
-			ConfigStateChecks: []statecheck.StateCheck{has("retention_ms", knownvalue.Int64Exact(604800000)), has("retention_bytes", knownvalue.Int64Exact(-1))},
+			ConfigPlanChecks:  expectStreamAction(plancheck.ResourceActionUpdate),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("retention_ms", knownvalue.Int64Exact(604800000)), expectStreamValue("retention_bytes", knownvalue.Int64Exact(-1))},
 		},
-		{Config: streamConfig(w, "lives", "retention_ms = 7"), ExpectError: regexp.MustCompile(`(?s)retention_ms.*60000`)},
+		{Config: streamConfig(c, "lives", "retention_ms = 7"), ExpectError: regexp.MustCompile(`(?s)retention_ms.*60000`)},
 		{
-			Config:           streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }\nretention_ms = -1\nregion_retention = {}"),
-			ConfigPlanChecks: does(plancheck.ResourceActionUpdate),
+			Config:           streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }\nretention_ms = -1\nregion_retention = {}"),
+			ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate),
 		},
-		{Config: streamConfig(w, "lives", "min_regions = 4"), ExpectError: regexp.MustCompile(`(?s)min_regions\s+4\s+exceeds\s+the\s+number\s+of\s+regions`)},
+		{Config: streamConfig(c, "lives", "min_regions = 4"), ExpectError: regexp.MustCompile(`(?s)min_regions\s+4\s+exceeds\s+the\s+number\s+of\s+regions`)},
 		{
-			Config:            streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }\nmin_regions = 2"),
-			ConfigPlanChecks:  does(plancheck.ResourceActionUpdate),
-			ConfigStateChecks: []statecheck.StateCheck{has("min_regions", knownvalue.Int64Exact(2))},
+			Config:            streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }\nmin_regions = 2"),
+			ConfigPlanChecks:  expectStreamAction(plancheck.ResourceActionUpdate),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("min_regions", knownvalue.Int64Exact(2))},
 		},
 		{
-			Config:           streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }\nmin_regions = 0"),
-			ConfigPlanChecks: does(plancheck.ResourceActionUpdate),
+			Config:           streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }\nmin_regions = 0"),
+			ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate),
 		},
-		{Config: streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }"), ConfigPlanChecks: does(plancheck.ResourceActionUpdate)},
-		{ResourceName: orders, ImportState: true, ImportStateId: "lives", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
+		{Config: streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }"), ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate)},
+		{ResourceName: streamAddress, ImportState: true, ImportStateId: "lives", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
 		{
-			PreConfig:         func() { relabel(t, w, "lives") },
-			Config:            streamConfig(w, "lives", "partitions = 6\nlabels = { team = \"shop\" }"),
-			ConfigPlanChecks:  does(plancheck.ResourceActionUpdate),
-			ConfigStateChecks: []statecheck.StateCheck{has("effective_labels", knownvalue.MapExact(owned))},
+			PreConfig:         func() { relabel(t, c, "lives") },
+			Config:            streamConfig(c, "lives", "partitions = 6\nlabels = { team = \"shop\" }"),
+			ConfigPlanChecks:  expectStreamAction(plancheck.ResourceActionUpdate),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("effective_labels", knownvalue.MapExact(owned))},
 		},
-		{Config: streamConfig(w, "lives", "partitions = 5"), ExpectError: regexp.MustCompile(`(?s)Cannot reduce the number of partitions.*has\s+6\s+partitions,\s+but\s+the\s+configuration\s+sets\s+5`)},
-		{Config: w.provider(), ExpectError: regexp.MustCompile(`(?s)is protected.*moved.*deletion_protection\s+=\s+false`)},
+		{Config: streamConfig(c, "lives", "partitions = 5"), ExpectError: regexp.MustCompile(`(?s)Cannot reduce the number of partitions.*has\s+6\s+partitions,\s+but\s+the\s+configuration\s+sets\s+5`)},
+		{Config: c.provider(), ExpectError: regexp.MustCompile(`(?s)is protected.*moved.*deletion_protection\s+=\s+false`)},
 		{
-			PreConfig:        func() { remove(t, w, "lives") },
-			Config:           streamConfig(w, "lives", "deletion_protection = false"),
-			ConfigPlanChecks: does(plancheck.ResourceActionCreate),
+			PreConfig:        func() { removeStream(t, c, "lives") },
+			Config:           streamConfig(c, "lives", "deletion_protection = false"),
+			ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionCreate),
 		},
-		{Config: streamConfig(w, "lives-on", "deletion_protection = false"), ConfigPlanChecks: does(plancheck.ResourceActionDestroyBeforeCreate)},
+		{Config: streamConfig(c, "lives-on", "deletion_protection = false"), ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionDestroyBeforeCreate)},
 	}})
-	if stream, err := w.direct().streamNow(context.Background(), "default", "lives-on"); stream != nil || err != nil {
+	if stream, err := c.direct().fetchStream(context.Background(), "default", "lives-on"); stream != nil || err != nil {
 		t.Errorf("the stream outlived its resource: %v, %v", stream, err)
 	}
 }
 
-func TestAStreamOfSomebodyElseIsNotTaken(t *testing.T) {
+func TestExistingStreamIsNotAdopted(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	create(t, w, "taken", 4)
+	c := sharedCluster(t)
+	createStream(t, c, "taken", 4)
 	taken := regexp.MustCompile(`(?s)default/taken already exists.*import \{.*id = "default/taken".*moved`)
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
-		{Config: streamConfig(w, "taken", "partitions = 5"), ExpectError: taken},
-		// Nor one that is just alike.
-		{Config: streamConfig(w, "taken", ""), ExpectError: taken},
+		{Config: streamConfig(c, "taken", "partitions = 5"), ExpectError: taken},
+		// A stream with identical settings is not adopted either.
+		{Config: streamConfig(c, "taken", ""), ExpectError: taken},
 	}})
-	remove(t, w, "taken")
+	removeStream(t, c, "taken")
 }
 
-func TestACopiedBlockTakesNoStreamAway(t *testing.T) {
+func TestDuplicateStreamBlockIsRejected(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	config := streamConfig(w, "copied", "deletion_protection = false")
+	c := sharedCluster(t)
+	config := streamConfig(c, "copied", "deletion_protection = false")
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: config},
 		{Config: config + "resource \"meridian_stream\" \"copy\" {\n  name = \"copied\"\n}\n", ExpectError: regexp.MustCompile(`default/copied already exists`)},
 	}})
 }
 
-func TestAStreamThatWasMadeAnewBySomebodyElseIsTheirs(t *testing.T) {
+func TestRecreatedStreamIsNotAdopted(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	config := streamConfig(w, "anew", "deletion_protection = false")
+	c := sharedCluster(t)
+	config := streamConfig(c, "anew", "deletion_protection = false")
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: config},
 		{
-			PreConfig:          func() { remove(t, w, "anew"); create(t, w, "anew", 4) },
+			PreConfig:          func() { removeStream(t, c, "anew"); createStream(t, c, "anew", 4) },
 			RefreshState:       true,
 			ExpectNonEmptyPlan: true,
 		},
 		{Config: config, ExpectError: regexp.MustCompile(`default/anew already exists`)},
 	}})
-	if stream, err := w.direct().streamNow(context.Background(), "default", "anew"); stream == nil || err != nil {
+	if stream, err := c.direct().fetchStream(context.Background(), "default", "anew"); stream == nil || err != nil {
 		t.Errorf("somebody's stream is gone: %v", err)
 	}
-	remove(t, w, "anew")
+	removeStream(t, c, "anew")
 }
 
-func create(t *testing.T, w *testWorld, name string, partitions uint32) {
+func createStream(t *testing.T, c *testCluster, name string, partitions uint32) {
 	t.Helper()
-	_, err := w.direct().streams.CreateStream(context.Background(), &v1.CreateStreamRequest{
+	_, err := c.direct().streams.CreateStream(context.Background(), &v1.CreateStreamRequest{
 		Stream: &v1.StreamRef{Tenant: "default", Stream: name}, Settings: &v1.StreamSettings{Partitions: partitions},
 	})
 	if err != nil {
@@ -145,9 +147,9 @@ func create(t *testing.T, w *testWorld, name string, partitions uint32) {
 	}
 }
 
-func relabel(t *testing.T, w *testWorld, name string) {
+func relabel(t *testing.T, c *testCluster, name string) {
 	t.Helper()
-	_, err := w.direct().streams.UpdateStream(context.Background(), &v1.UpdateStreamRequest{
+	_, err := c.direct().streams.UpdateStream(context.Background(), &v1.UpdateStreamRequest{
 		Stream: &v1.StreamRef{Tenant: "default", Stream: name}, Settings: &v1.StreamSettings{Partitions: 6, Labels: map[string]string{"team": "others"}},
 	})
 	if err != nil {
@@ -155,11 +157,11 @@ func relabel(t *testing.T, w *testWorld, name string) {
 	}
 }
 
-func remove(t *testing.T, w *testWorld, name string) {
+func removeStream(t *testing.T, c *testCluster, name string) {
 	t.Helper()
-	direct, must := w.direct(), well(t)
+	direct, must := c.direct(), mustSucceed(t)
 	ref := &v1.StreamRef{Tenant: "default", Stream: name}
-	stream, err := direct.streamNow(context.Background(), "default", name)
+	stream, err := direct.fetchStream(context.Background(), "default", name)
 	must(stream, err)
 	if settings := stream.GetSettings(); settings.GetDeletionProtection() {
 		settings.DeletionProtection = new(bool)
@@ -168,9 +170,9 @@ func remove(t *testing.T, w *testWorld, name string) {
 	must(direct.streams.DeleteStream(context.Background(), &v1.DeleteStreamRequest{Stream: ref}))
 }
 
-func grow(t *testing.T, w *testWorld, name string, partitions uint32) {
+func addPartitions(t *testing.T, c *testCluster, name string, partitions uint32) {
 	t.Helper()
-	_, err := w.direct().streams.UpdateStream(context.Background(), &v1.UpdateStreamRequest{
+	_, err := c.direct().streams.UpdateStream(context.Background(), &v1.UpdateStreamRequest{
 		Stream: &v1.StreamRef{Tenant: "default", Stream: name}, Settings: &v1.StreamSettings{Partitions: partitions},
 	})
 	if err != nil {
@@ -178,16 +180,16 @@ func grow(t *testing.T, w *testWorld, name string, partitions uint32) {
 	}
 }
 
-func TestAStreamThatOthersHaveGrownCanBeChangedAndDeleted(t *testing.T) {
+func TestExternalPartitionIncreaseDoesNotBlockChanges(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
-		{Config: streamConfig(w, "grown", "partitions = 3\ndeletion_protection = false")},
-		{PreConfig: func() { grow(t, w, "grown", 5) }, Config: streamConfig(w, "grown", "partitions = 3\ndeletion_protection = false"), PlanOnly: true},
+		{Config: streamConfig(c, "grown", "partitions = 3\ndeletion_protection = false")},
+		{PreConfig: func() { addPartitions(t, c, "grown", 5) }, Config: streamConfig(c, "grown", "partitions = 3\ndeletion_protection = false"), PlanOnly: true},
 		{
-			Config:            streamConfig(w, "grown", "partitions = 3\ndeletion_protection = false\nlabels = { a = \"b\" }"),
-			ConfigStateChecks: []statecheck.StateCheck{has("effective_partitions", knownvalue.Int64Exact(5))},
+			Config:            streamConfig(c, "grown", "partitions = 3\ndeletion_protection = false\nlabels = { a = \"b\" }"),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("effective_partitions", knownvalue.Int64Exact(5))},
 		},
-		{Config: streamConfig(w, "grown", "partitions = 4\ndeletion_protection = false"), ExpectError: regexp.MustCompile(`(?s)Cannot reduce the number of partitions.*has\s+5\s+partitions,\s+but\s+the\s+configuration\s+sets\s+4`)},
+		{Config: streamConfig(c, "grown", "partitions = 4\ndeletion_protection = false"), ExpectError: regexp.MustCompile(`(?s)Cannot reduce the number of partitions.*has\s+5\s+partitions,\s+but\s+the\s+configuration\s+sets\s+4`)},
 	}})
 }

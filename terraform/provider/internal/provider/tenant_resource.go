@@ -1,3 +1,5 @@
+// The meridian_tenant resource.
+
 package provider
 
 import (
@@ -19,13 +21,13 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// lastingTenant is there from the start, and for ever.
-const lastingTenant = "default"
+// defaultTenant exists in every cluster and cannot be deleted.
+const defaultTenant = "default"
 
 // deadLetterName matches the default names of dead-letter streams.
 var deadLetterName = regexp.MustCompile(`^.+\..+\.dead$`)
 
-type tenantResource struct{ managed }
+type tenantResource struct{ baseResource }
 
 type tenantModel struct {
 	Name               types.String `tfsdk:"name"`
@@ -44,8 +46,8 @@ func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A tenant: a namespace of streams that you can grant access to as a whole. You cannot delete a tenant that has streams. Import it by name.",
 		Attributes: map[string]schema.Attribute{
-			"name": schema.StringAttribute{Required: true, Validators: []validator.String{isName{"tenant"}},
-				PlanModifiers:       []planmodifier.String{replacedBecause("A tenant cannot be renamed.")},
+			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"tenant"}},
+				PlanModifiers:       []planmodifier.String{replaceWithWarning("A tenant cannot be renamed.")},
 				MarkdownDescription: "Name of the tenant. Changing it replaces the tenant."},
 			"destroy_dead_letters": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether deleting the tenant also deletes the dead-letter streams that its queues created (`STREAM.QUEUE.dead`). " +
@@ -63,16 +65,16 @@ func (r *tenantResource) IdentitySchema(_ context.Context, _ resource.IdentitySc
 // ModifyPlan names the dead-letter streams that are deleted with the tenant: they are not resources, so the plan does not list them.
 func (r *tenantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan tenantModel
-	if req.State.Raw.IsNull() || !into(&resp.Diagnostics, req.State.Get(ctx, &state)) ||
-		!req.Plan.Raw.IsNull() && !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if req.State.Raw.IsNull() || !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) ||
+		!req.Plan.Raw.IsNull() && !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
 	name := state.Name.ValueString()
-	if r.world == nil || plan.Name.Equal(state.Name) || !state.DestroyDeadLetters.ValueBool() || name == lastingTenant {
+	if r.clusterClient == nil || plan.Name.Equal(state.Name) || !state.DestroyDeadLetters.ValueBool() || name == defaultTenant {
 		return
 	}
 	streams, err := r.streamsOf(name).all(ctx)
-	if err != nil && !is(err, "TENANT_NOT_FOUND") {
+	if err != nil && !hasReason(err, "TENANT_NOT_FOUND") {
 		report(&resp.Diagnostics, "The streams of the tenant "+name+" could not be listed", err, nil)
 	}
 	maps.DeleteFunc(streams, func(stream string, _ *v1.Stream) bool { return !deadLetterName.MatchString(stream) })
@@ -102,15 +104,15 @@ func (r *tenantResource) deleteDeadLetters(ctx context.Context, tenant string) e
 
 func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan tenantModel
-	if !into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
 	name := plan.Name.ValueString()
-	there := false
-	err := r.oneByOne.hold("tenant "+name, func(*bool) error {
-		// The call would take over one that others use.
+	existing := false
+	err := r.locks.withLock("tenant "+name, func(*bool) error {
+		// CreateTenant would silently adopt an existing tenant that others may be using.
 		known, err := r.tenants.get(ctx, name)
-		if there = known != nil; err != nil || there {
+		if existing = known != nil; err != nil || existing {
 			return err
 		}
 		if _, err = r.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: name}); err == nil {
@@ -118,33 +120,33 @@ func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest,
 		}
 		return err
 	})
-	if there {
+	if existing {
 		resp.Diagnostics.AddAttributeError(path.Root("name"), "The tenant "+name+" already exists",
 			"Other teams may be using it. "+howToImport("meridian_tenant", name))
 		return
 	}
 	if err != nil {
-		report(&resp.Diagnostics, "The tenant "+name+" was not created", err, blame{"BAD_NAME": path.Root("name")})
+		report(&resp.Diagnostics, "The tenant "+name+" was not created", err, errorPaths{"BAD_NAME": path.Root("name")})
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
 func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var state tenantModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{state.Name})...)
 	name := state.Name.ValueString()
 	tenant, err := r.tenants.get(ctx, name)
 	if err == nil && tenant == nil {
-		err = r.mayLook(ctx, "view", name+"/*")
+		err = r.checkPermission(ctx, "view", name+"/*")
 	}
 	if err != nil {
 		report(&resp.Diagnostics, "The tenant "+name+" could not be read", err, nil)
@@ -153,13 +155,13 @@ func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, res
 	if tenant == nil {
 		resp.State.RemoveResource(ctx)
 	}
-	r.note(ctx, resp.Private, &resp.Diagnostics)
+	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// Update changes only the state: another name is another tenant.
+// Update changes only the state, because a new name replaces the tenant.
 func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var plan tenantModel
-	if into(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 		resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)
 	}
@@ -167,14 +169,14 @@ func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest,
 
 func (r *tenantResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state tenantModel
-	if !into(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
 		return
 	}
-	if !r.isHere(ctx, req.Private, &resp.Diagnostics) {
+	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	name := state.Name.ValueString()
-	if name == lastingTenant {
+	if name == defaultTenant {
 		resp.Diagnostics.AddWarning("The tenant "+name+" cannot be deleted", "Every cluster has this tenant. Terraform only removes it from the state.")
 		return
 	}
@@ -185,11 +187,11 @@ func (r *tenantResource) Delete(ctx context.Context, req resource.DeleteRequest,
 	if err == nil {
 		_, err = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
 	}
-	if err != nil && !is(err, "TENANT_NOT_FOUND") {
+	if err != nil && !hasReason(err, "TENANT_NOT_FOUND") {
 		report(&resp.Diagnostics, "The tenant "+name+" was not deleted", err, nil)
 		return
 	}
-	r.tenants.drop(name)
+	r.tenants.remove(name)
 }
 
 func (r *tenantResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {

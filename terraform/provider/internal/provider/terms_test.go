@@ -1,3 +1,5 @@
+// Tests of organisations, quotas, budgets and rate cards.
+
 package provider
 
 import (
@@ -20,16 +22,16 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// prices is a card by which nothing costs anything, unless more is added to its period.
-const prices = "currency = \"EUR\"\n\n[[period]]\nfrom = 2020-01-01\n"
+// freeRateCard is a rate card without prices. Tests append prices to its period.
+const freeRateCard = "currency = \"EUR\"\n\n[[period]]\nfrom = 2020-01-01\n"
 
-// says matches words, wherever Terraform breaks their lines.
-func says(words ...string) *regexp.Regexp {
-	return regexp.MustCompile("(?s)" + strings.ReplaceAll(strings.Join(each(words, regexp.QuoteMeta), ".*"), " ", `\s+`))
+// matchPhrases matches the phrases in order, regardless of where Terraform wraps lines.
+func matchPhrases(words ...string) *regexp.Regexp {
+	return regexp.MustCompile("(?s)" + strings.ReplaceAll(strings.Join(mapSlice(words, regexp.QuoteMeta), ".*"), " ", `\s+`))
 }
 
-// well fails a test where a call past Terraform does.
-func well(t *testing.T) func(any, error) {
+// mustSucceed returns a function that fails the test if a call returns an error.
+func mustSucceed(t *testing.T) func(any, error) {
 	return func(_ any, err error) {
 		t.Helper()
 		if err != nil {
@@ -38,19 +40,19 @@ func well(t *testing.T) func(any, error) {
 	}
 }
 
-func plans(actions map[string]plancheck.ResourceActionType) (checks resource.ConfigPlanChecks) {
-	for on, action := range actions {
-		checks.PreApply = append(checks.PreApply, plancheck.ExpectResourceAction(on, action))
+func expectActions(actions map[string]plancheck.ResourceActionType) (checks resource.ConfigPlanChecks) {
+	for address, action := range actions {
+		checks.PreApply = append(checks.PreApply, plancheck.ExpectResourceAction(address, action))
 	}
 	return checks
 }
 
-func TestAllThatIsAgreed(t *testing.T) {
+func TestBillingResourcesLifecycle(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	direct, must := w.direct(), well(t)
+	c := sharedCluster(t)
+	direct, must := c.direct(), mustSucceed(t)
 	config := func(text, owners, amount, limits string) string {
-		return w.provider() + fmt.Sprintf(`
+		return c.provider() + fmt.Sprintf(`
 resource "meridian_tenant" "shop" {
   name = "agreed"
 }
@@ -87,50 +89,50 @@ resource "meridian_quota" "erp" {
 	const ada, erp = `"user:ada@example.com"`, "meridian_service_account.erp.principal"
 	const card, acme, budget, shop = "meridian_rate_card.list", "meridian_organisation.acme", "meridian_budget.web", "meridian_quota.shop"
 	const update, create = plancheck.ResourceActionUpdate, plancheck.ResourceActionCreate
-	changed := config(prices+"# Free.\n", ada, "99.5\nthresholds = [100, 50]\nlabels = {}", "connections = 0")
+	changed := config(freeRateCard+"# Free.\n", ada, "99.5\nthresholds = [100, 50]\nlabels = {}", "connections = 0")
 	imports := func(address, id string) resource.TestStep {
 		return resource.TestStep{ResourceName: address, ImportState: true, ImportStateKind: resource.ImportBlockWithID, ImportStateId: id}
 	}
 	isChanged := func(*terraform.State) error {
-		now := w.direct()
-		quota, _ := now.quotas.get(t.Context(), "tenant:agreed")
-		web, _ := now.budgets.get(t.Context(), "agreed/web")
-		row, err := now.organisations.get(t.Context(), "agreed")
+		client := c.direct()
+		quota, _ := client.quotas.get(t.Context(), "tenant:agreed")
+		web, _ := client.budgets.get(t.Context(), "agreed/web")
+		row, err := client.organisations.get(t.Context(), "agreed")
 		if !proto.Equal(quota, &v1.Quota{Tenant: "agreed", Connections: proto.Uint64(0)}) ||
 			!proto.Equal(web, &v1.Budget{Organisation: "agreed", Name: "web", Amount: "99.5", Thresholds: []uint32{50, 100}}) ||
-			!slices.Equal(row.GetOwners(), []string{"user:ada@example.com"}) || row.GetRateCard() != "agreed" || first(row.GetTenants()).GetLabels()["team"] != "web" {
+			!slices.Equal(row.GetOwners(), []string{"user:ada@example.com"}) || row.GetRateCard() != "agreed" || firstOrNil(row.GetTenants()).GetLabels()["team"] != "web" {
 			return fmt.Errorf("the cluster has %v, %v and %v: %v", quota, web, row, err)
 		}
 		return nil
 	}
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{
-			Config:            config(prices, ada+", "+erp, "100", "streams = 10\nstored_bytes = 5000000000000"),
-			ConfigStateChecks: []statecheck.StateCheck{hasAt(card, "currency", knownvalue.StringExact("EUR")), hasAt(card, "version", knownvalue.Int64Exact(1))},
+			Config:            config(freeRateCard, ada+", "+erp, "100", "streams = 10\nstored_bytes = 5000000000000"),
+			ConfigStateChecks: []statecheck.StateCheck{expectValue(card, "currency", knownvalue.StringExact("EUR")), expectValue(card, "version", knownvalue.Int64Exact(1))},
 		},
 		imports(card, "agreed"), imports(acme, "agreed"), imports(budget, "agreed/web"), imports(shop, "tenant:agreed"), imports("meridian_quota.erp", "service:agreed"),
 		{
-			// The same in other words, on both sides.
+			// The cluster and the configuration both change to equivalent values, so the plan stays empty.
 			PreConfig: func() {
 				must(direct.billing.PutBudget(t.Context(), &v1.PutBudgetRequest{Budget: &v1.Budget{Organisation: "agreed", Name: "web", Amount: "100.0", Thresholds: []uint32{80, 100}}}))
 			},
-			Config:   config(strings.ReplaceAll(prices, "\n", "\r\n"), erp+", "+ada, `"100.00"`, "streams = 10\nstored_bytes = 5000000000000"),
+			Config:   config(strings.ReplaceAll(freeRateCard, "\n", "\r\n"), erp+", "+ada, `"100.00"`, "streams = 10\nstored_bytes = 5000000000000"),
 			PlanOnly: true,
 		},
 		{
 			Config: changed, Check: isChanged,
-			ConfigPlanChecks:  plans(map[string]plancheck.ResourceActionType{card: update, acme: update, budget: update, shop: update}),
-			ConfigStateChecks: []statecheck.StateCheck{hasAt(card, "version", knownvalue.Int64Exact(2))},
+			ConfigPlanChecks:  expectActions(map[string]plancheck.ResourceActionType{card: update, acme: update, budget: update, shop: update}),
+			ConfigStateChecks: []statecheck.StateCheck{expectValue(card, "version", knownvalue.Int64Exact(2))},
 		},
 		{
 			PreConfig: func() {
-				must(direct.billing.PutRateCard(t.Context(), &v1.PutRateCardRequest{Name: "agreed", Text: prices}))
+				must(direct.billing.PutRateCard(t.Context(), &v1.PutRateCardRequest{Name: "agreed", Text: freeRateCard}))
 				must(direct.billing.PutOrganisation(t.Context(), &v1.PutOrganisationRequest{Organisation: &v1.Organisation{Name: "agreed", Owners: []string{"user:eve"}}}))
 				must(direct.billing.PutBudget(t.Context(), &v1.PutBudgetRequest{Budget: &v1.Budget{Organisation: "agreed", Name: "web", Amount: "7", Labels: map[string]string{"a": "b"}}}))
 				must(direct.billing.PutQuota(t.Context(), &v1.PutQuotaRequest{Quota: &v1.Quota{Tenant: "agreed", Partitions: proto.Uint64(1 << 63)}}))
 			},
 			Config: changed, Check: isChanged,
-			ConfigPlanChecks: plans(map[string]plancheck.ResourceActionType{card: update, acme: update, budget: update, shop: update}),
+			ConfigPlanChecks: expectActions(map[string]plancheck.ResourceActionType{card: update, acme: update, budget: update, shop: update}),
 		},
 		{
 			PreConfig: func() {
@@ -139,7 +141,7 @@ resource "meridian_quota" "erp" {
 				must(direct.billing.DeleteQuota(t.Context(), &v1.DeleteQuotaRequest{Tenant: "agreed"}))
 			},
 			Config: changed, Check: isChanged,
-			ConfigPlanChecks: plans(map[string]plancheck.ResourceActionType{card: create, acme: create, budget: create, shop: create}),
+			ConfigPlanChecks: expectActions(map[string]plancheck.ResourceActionType{card: create, acme: create, budget: create, shop: create}),
 		},
 		{
 			Config: changed + `
@@ -165,35 +167,35 @@ resource "meridian_quota" "again" {
 	}})
 }
 
-func TestWhatIsWrongFailsThePlan(t *testing.T) {
+func TestInvalidBillingConfigFailsThePlan(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	var steps []resource.TestStep
-	for _, wrong := range []struct{ kind, body, said string }{
-		{"rate_card", fmt.Sprintf("name = \"wrong\"\ntext = %q", prices+"minimun = 5\n"), "minimun"},
+	for _, invalid := range []struct{ kind, body, output string }{
+		{"rate_card", fmt.Sprintf("name = \"wrong\"\ntext = %q", freeRateCard+"minimun = 5\n"), "minimun"},
 		{"quota", "streams = 1", "one (and only one)"},
 		{"quota", "principal = \"user:ada\"\nstreams = 1", "cannot be specified when"},
 		{"budget", "organisation = \"a\"\nname = \"b\"\namount = \"5 EUR\"", "Invalid amount"},
 		{"organisation", "name = \"a\"\nowners = [\"ada\"]", "Invalid principal"},
 	} {
-		config := fmt.Sprintf("resource \"meridian_%s\" \"wrong\" {\n%s\n}\n", wrong.kind, wrong.body)
-		steps = append(steps, resource.TestStep{Config: w.provider() + config, PlanOnly: true, ExpectError: says(wrong.said)})
+		config := fmt.Sprintf("resource \"meridian_%s\" \"wrong\" {\n%s\n}\n", invalid.kind, invalid.body)
+		steps = append(steps, resource.TestStep{Config: c.provider() + config, PlanOnly: true, ExpectError: matchPhrases(invalid.output)})
 	}
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: steps})
 }
 
-// Terraform changes the two in no order, and tenants that it deletes leave by themselves meanwhile.
-func TestTenantsChangeTheirOrganisations(t *testing.T) {
+// Terraform updates the two organisations in any order, while deleted tenants leave them automatically.
+func TestTenantsMoveBetweenOrganisations(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	// Each letter is a tenant.
 	config := func(tenants, ofOne, ofOther string) string {
-		config := w.provider()
+		config := c.provider()
 		for _, key := range tenants {
 			config += fmt.Sprintf("resource \"meridian_tenant\" \"%c\" {\n  name = \"moves-%[1]c\"\n}\n", key)
 		}
 		for i, name := range []string{"one", "other"} {
-			members := each([]rune([]string{ofOne, ofOther}[i]), func(key rune) string { return fmt.Sprintf("(meridian_tenant.%c.name) = {}", key) })
+			members := mapSlice([]rune([]string{ofOne, ofOther}[i]), func(key rune) string { return fmt.Sprintf("(meridian_tenant.%c.name) = {}", key) })
 			config += fmt.Sprintf("resource \"meridian_organisation\" %q {\n  name = \"moves-%[1]s\"\n  tenants = { %s }\n}\n", name, strings.Join(members, ", "))
 		}
 		return config
@@ -202,18 +204,18 @@ func TestTenantsChangeTheirOrganisations(t *testing.T) {
 		{Config: config("abc", "ac", "b")},
 		{Config: config("ab", "b", "a")},
 		{Config: config("ab", "", "ab")},
-		{Config: config("ab", "a", "ab"), ExpectError: says("tenant moves-a belongs to organisation moves-other", "apply again")},
+		{Config: config("ab", "a", "ab"), ExpectError: matchPhrases("tenant moves-a belongs to organisation moves-other", "apply again")},
 		{Config: config("ab", "", "ab"), PlanOnly: true},
 	}})
 }
 
-// afterRefusal calls a function between a refused PutOrganisation and its return.
-type afterRefusal struct {
+// rejectionHook calls a function after a rejected PutOrganisation, before returning the error.
+type rejectionHook struct {
 	v1.BillingServiceClient
 	then func()
 }
 
-func (c afterRefusal) PutOrganisation(ctx context.Context, request *v1.PutOrganisationRequest, options ...grpc.CallOption) (*v1.PutOrganisationResponse, error) {
+func (c rejectionHook) PutOrganisation(ctx context.Context, request *v1.PutOrganisationRequest, options ...grpc.CallOption) (*v1.PutOrganisationResponse, error) {
 	response, err := c.BillingServiceClient.PutOrganisation(ctx, request, options...)
 	if err != nil {
 		c.then()
@@ -221,27 +223,27 @@ func (c afterRefusal) PutOrganisation(ctx context.Context, request *v1.PutOrgani
 	return response, err
 }
 
-func TestATenantThatIsReleasedRightAfterTheRefusalIsTaken(t *testing.T) {
+func TestPutRetriesIfTenantWasJustReleased(t *testing.T) {
 	t.Parallel()
-	direct, must := live(t).direct(), well(t)
+	direct, must := sharedCluster(t).direct(), mustSucceed(t)
 	billing := direct.billing
 	must(direct.access.CreateTenant(t.Context(), &v1.CreateTenantRequest{Name: "handed"}))
 	setGiver := func(tenants ...*v1.OrganisationTenant) {
 		must(billing.PutOrganisation(t.Context(), &v1.PutOrganisationRequest{Organisation: &v1.Organisation{Name: "giver", Tenants: tenants}}))
 	}
 	setGiver(&v1.OrganisationTenant{Name: "handed"})
-	direct.billing = afterRefusal{billing, func() { setGiver() }}
-	taker := organisationModel{Name: types.StringValue("taker"), Tenants: map[string]memberModel{"handed": {}}}
+	direct.billing = rejectionHook{billing, func() { setGiver() }}
+	taker := organisationModel{Name: types.StringValue("taker"), Tenants: map[string]organisationTenantModel{"handed": {}}}
 	if err := taker.put(t.Context(), direct, nil, nil); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestCostThatIsNotBilledKeepsAnOrganisation(t *testing.T) {
+func TestUnbilledCostBlocksOrganisationDeletion(t *testing.T) {
 	t.Parallel()
-	w := live(t)
+	c := sharedCluster(t)
 	config := func(card string, force bool) string {
-		return w.provider() + fmt.Sprintf(`
+		return c.provider() + fmt.Sprintf(`
 resource "meridian_rate_card" "list" {
   name = %q
   text = %q
@@ -254,26 +256,26 @@ resource "meridian_organisation" "acme" {
   rate_card     = meridian_rate_card.list.name
   force_destroy = %t
 }
-`, card, prices+"minimum = 50\n", force)
+`, card, freeRateCard+"minimum = 50\n", force)
 	}
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: config("owes", false)},
-		{Config: config("owes", false), Destroy: true, ExpectError: says("has unbilled cost", "force_destroy = true")},
-		// It gets a card of another name on the way.
+		{Config: config("owes", false), Destroy: true, ExpectError: matchPhrases("has unbilled cost", "force_destroy = true")},
+		// This step also replaces the rate card with one of another name.
 		{Config: config("owes-more", true)},
 	}, CheckDestroy: func(*terraform.State) error {
-		if row, err := w.direct().organisations.get(t.Context(), "owes"); row != nil || err != nil {
+		if row, err := c.direct().organisations.get(t.Context(), "owes"); row != nil || err != nil {
 			return fmt.Errorf("%v is still there: %v", row, err)
 		}
 		return nil
 	}})
 }
 
-// What a caller does not see is not gone.
-func TestAnOwnerKeepsItsBudgets(t *testing.T) {
+// A budget that the principal cannot see must not be treated as deleted.
+func TestInvisibleBudgetIsNotTreatedAsDeleted(t *testing.T) {
 	t.Parallel()
-	w := live(t)
-	direct, must := w.direct(), well(t)
+	c := sharedCluster(t)
+	direct, must := c.direct(), mustSucceed(t)
 	const owner, budget = "service:owns", "meridian_budget.all"
 	must(direct.access.CreateServiceAccount(t.Context(), &v1.CreateServiceAccountRequest{Name: owner}))
 	key, err := direct.access.CreateApiKey(t.Context(), &v1.CreateApiKeyRequest{Principal: owner})
@@ -294,36 +296,36 @@ resource "meridian_budget" "all" {
   name         = "all"
   amount       = 5
 }
-`, w.cluster, key.GetSecret())
+`, c.cluster, key.GetSecret())
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{PreConfig: ownedBy(owner), Config: config},
-		{PreConfig: ownedBy(), Config: config, PlanOnly: true, ExpectError: says("no permission to check whether the resource exists")},
+		{PreConfig: ownedBy(), Config: config, PlanOnly: true, ExpectError: matchPhrases("no permission to check whether the resource exists")},
 		{
 			PreConfig: func() {
 				ownedBy(owner)()
 				must(direct.billing.DeleteBudget(t.Context(), &v1.DeleteBudgetRequest{Organisation: "owned", Name: "all"}))
 			},
-			Config: config, ConfigPlanChecks: acts(budget, plancheck.ResourceActionCreate),
+			Config: config, ConfigPlanChecks: expectAction(budget, plancheck.ResourceActionCreate),
 		},
 	}})
 }
 
-// Nothing is asked of the cluster: these have no world.
-func TestWhatChangedSinceThePlanIsNotOverwritten(t *testing.T) {
-	card, quota, budget, acme := &cardModel{}, &quotaModel{}, &budgetModel{}, &organisationModel{}
-	card.show(&v1.RateCard{Name: "list", Text: prices})
-	quota.show(&v1.Quota{Tenant: "shop"})
-	budget.show(&v1.Budget{Organisation: "acme", Name: "web", Amount: "100"})
-	acme.show(&v1.Organisation{Name: "acme", Tenants: []*v1.OrganisationTenant{{Name: "shop"}}})
+// The conflicts are detected without calling the cluster, so the client is nil.
+func TestStalePlanIsRejected(t *testing.T) {
+	card, quota, budget, acme := &rateCardModel{}, &quotaModel{}, &budgetModel{}, &organisationModel{}
+	card.setFrom(&v1.RateCard{Name: "list", Text: freeRateCard})
+	quota.setFrom(&v1.Quota{Tenant: "shop"})
+	budget.setFrom(&v1.Budget{Organisation: "acme", Name: "web", Amount: "100"})
+	acme.setFrom(&v1.Organisation{Name: "acme", Tenants: []*v1.OrganisationTenant{{Name: "shop"}}})
 	for what, err := range map[string]error{
-		"a price":   card.put(t.Context(), nil, card, &v1.RateCard{Name: "list", Text: prices + "minimum = 1\n"}),
+		"a price":   card.put(t.Context(), nil, card, &v1.RateCard{Name: "list", Text: freeRateCard + "minimum = 1\n"}),
 		"a limit":   quota.put(t.Context(), nil, quota, &v1.Quota{Tenant: "shop", Streams: proto.Uint64(0)}),
 		"an amount": budget.put(t.Context(), nil, budget, &v1.Budget{Organisation: "acme", Name: "web", Amount: "100.01"}),
 		"an owner":  acme.put(t.Context(), nil, acme, &v1.Organisation{Name: "acme", Owners: []string{"user:eve"}}),
 		"a card":    acme.put(t.Context(), nil, acme, &v1.Organisation{Name: "acme", RateCard: "list"}),
 		"a tenant":  acme.put(t.Context(), nil, acme, &v1.Organisation{Name: "acme", Tenants: []*v1.OrganisationTenant{{Name: "lab"}}}),
 	} {
-		if err != errOvertaken {
+		if err != errStalePlan {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -338,18 +340,18 @@ func TestAmountsAreComparedExactly(t *testing.T) {
 	if sameAmount("100", "100.000000000000000001") {
 		t.Error("the last decimal does not count")
 	}
-	for _, none := range []string{"", ".", "0", "0.00", "-1", "1,5", "1/2", "0x10", "1e999999999"} {
-		if goodAmount.MatchString(none) {
-			t.Errorf("%q is taken", none)
+	for _, invalid := range []string{"", ".", "0", "0.00", "-1", "1,5", "1/2", "0x10", "1e999999999"} {
+		if amountPattern.MatchString(invalid) {
+			t.Errorf("%q is taken", invalid)
 		}
 	}
 }
 
 func TestAClusterWithoutBilling(t *testing.T) {
 	t.Parallel()
-	provider := (&otherNode{}).serve(t)
+	provider := (&fakeNode{}).serve(t)
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
-		{Config: provider + "resource \"meridian_quota\" \"shop\" {\n  tenant = \"shop\"\n}\n", ExpectError: says("does not support ListQuotas", "Upgrade the cluster's nodes")},
-		{Config: provider + "resource \"meridian_rate_card\" \"list\" {\n  name = \"list\"\n  text = \"\"\n}\n", PlanOnly: true, ExpectError: says("does not support PutRateCard")},
+		{Config: provider + "resource \"meridian_quota\" \"shop\" {\n  tenant = \"shop\"\n}\n", ExpectError: matchPhrases("does not support ListQuotas", "Upgrade the cluster's nodes")},
+		{Config: provider + "resource \"meridian_rate_card\" \"list\" {\n  name = \"list\"\n  text = \"\"\n}\n", PlanOnly: true, ExpectError: matchPhrases("does not support PutRateCard")},
 	}})
 }

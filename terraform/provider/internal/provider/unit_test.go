@@ -1,3 +1,5 @@
+// Unit tests that need neither Terraform nor a cluster.
+
 package provider
 
 import (
@@ -27,9 +29,9 @@ func schemaOf(r resource.Resource) schema.Schema {
 	return resp.Schema
 }
 
-func TestManyReadsTakeOneList(t *testing.T) {
+func TestListCacheListsOnce(t *testing.T) {
 	pages := 0
-	all := listedBy(strconv.Itoa, func(_ context.Context, token string) ([]int, string, error) {
+	all := newListCache(strconv.Itoa, func(_ context.Context, token string) ([]int, string, error) {
 		pages++
 		first, _ := strconv.Atoi(token)
 		some := make([]int, 1000)
@@ -55,33 +57,33 @@ func TestManyReadsTakeOneList(t *testing.T) {
 	if pages != 16 {
 		t.Errorf("16,000 reads took %d pages", pages)
 	}
-	all.drop("7")
+	all.remove("7")
 	all.put("16001", 16001)
 	gone, _ := all.get(t.Context(), "7")
-	if came, _ := all.get(t.Context(), "16001"); gone != 0 || came != 16001 {
-		t.Errorf("own changes are not seen: %d, %d", gone, came)
+	if added, _ := all.get(t.Context(), "16001"); gone != 0 || added != 16001 {
+		t.Errorf("own changes are not seen: %d, %d", gone, added)
 	}
 }
 
-func TestAWorldThatIsGoneIsAskedOnce(t *testing.T) {
-	asked := 0
-	none := listedBy(strconv.Itoa, func(context.Context, string) ([]int, string, error) {
-		asked++
+func TestListCacheDoesNotRetryFailure(t *testing.T) {
+	attempts := 0
+	cache := newListCache(strconv.Itoa, func(context.Context, string) ([]int, string, error) {
+		attempts++
 		return nil, "", errors.New("nobody answers")
 	})
 	for range 100 {
-		if _, err := none.get(t.Context(), "1"); err == nil {
+		if _, err := cache.get(t.Context(), "1"); err == nil {
 			t.Fatal("a list that failed has rows")
 		}
 	}
-	if asked != 1 {
-		t.Errorf("asked %d times", asked)
+	if attempts != 1 {
+		t.Errorf("asked %d times", attempts)
 	}
 }
 
-func TestLengthsOfTime(t *testing.T) {
-	for text, wanted := range map[string]time.Duration{"30s": 30 * time.Second, "15m": 15 * time.Minute, "12h": 12 * time.Hour, "90d": 2160 * time.Hour} {
-		if span, err := parseDuration(text); span != wanted || err != nil {
+func TestParseDuration(t *testing.T) {
+	for text, expected := range map[string]time.Duration{"30s": 30 * time.Second, "15m": 15 * time.Minute, "12h": 12 * time.Hour, "90d": 2160 * time.Hour} {
+		if span, err := parseDuration(text); span != expected || err != nil {
 			t.Errorf("%s is %v: %v", text, span, err)
 		}
 	}
@@ -92,7 +94,7 @@ func TestLengthsOfTime(t *testing.T) {
 	}
 }
 
-func TestASecretOverwritesOnlyAnotherOne(t *testing.T) {
+func TestSecretFileOverwritesOnlyKeys(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "billing.key")
 	keep := func(secret string) {
 		file, err := openSecretFile(path)
@@ -100,7 +102,7 @@ func TestASecretOverwritesOnlyAnotherOne(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer file.discard()
-		if err := file.keep(secret); err != nil {
+		if err := file.commit(secret); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -122,10 +124,10 @@ func TestASecretOverwritesOnlyAnotherOne(t *testing.T) {
 	}
 }
 
-// answersLate is a cluster that takes its time.
-type answersLate struct{ grpc.ClientConnInterface }
+// slowConn completes every call after 50 ms.
+type slowConn struct{ grpc.ClientConnInterface }
 
-func (answersLate) Invoke(ctx context.Context, _ string, _, _ any, _ ...grpc.CallOption) error {
+func (slowConn) Invoke(ctx context.Context, _ string, _, _ any, _ ...grpc.CallOption) error {
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
@@ -137,16 +139,16 @@ func (answersLate) Invoke(ctx context.Context, _ string, _, _ any, _ ...grpc.Cal
 func TestACallIsFinishedAfterCtrlC(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	time.AfterFunc(10*time.Millisecond, stop)
-	if err := (patient{answersLate{}, time.Minute}).Invoke(ctx, "", nil, nil); err != nil {
+	if err := (timeoutConn{slowConn{}, time.Minute}).Invoke(ctx, "", nil, nil); err != nil {
 		t.Errorf("what was made is not known: %v", err)
 	}
-	if err := (patient{answersLate{}, time.Millisecond}).Invoke(t.Context(), "", nil, nil); err == nil {
+	if err := (timeoutConn{slowConn{}, time.Millisecond}).Invoke(t.Context(), "", nil, nil); err == nil {
 		t.Error("a call has no end")
 	}
 }
 
-// People set attributes, not fields of the Go client.
-func TestSettingsAreCalledAsTheProviderBlockDoes(t *testing.T) {
+// Errors must name the provider's attributes, not the Go client's fields.
+func TestErrorsUseAttributeNames(t *testing.T) {
 	for name, settings := range map[string]meridian.Settings{
 		"two clusters":        {Cluster: "x", Endpoints: []string{"http://127.0.0.1:1"}},
 		"a region of one":     {Region: "us", Endpoints: []string{"http://127.0.0.1:1"}},
@@ -156,18 +158,18 @@ func TestSettingsAreCalledAsTheProviderBlockDoes(t *testing.T) {
 		"a CA for plain text": {CAFile: "x", Endpoints: []string{"http://127.0.0.1:1"}},
 	} {
 		_, err := meridian.Connect(t.Context(), settings, meridian.Lazily())
-		said := words(err)
-		if !is(err, meridian.ReasonBadSettings) || !strings.Contains(said, "`") || regexp.MustCompile(`Settings|[a-zA-Z]File|APIKey|Endpoints|Cluster|Region`).MatchString(said) {
-			t.Errorf("%s: %s", name, said)
+		message := errorDetail(err)
+		if !hasReason(err, meridian.ReasonBadSettings) || !strings.Contains(message, "`") || regexp.MustCompile(`Settings|[a-zA-Z]File|APIKey|Endpoints|Cluster|Region`).MatchString(message) {
+			t.Errorf("%s: %s", name, message)
 		}
 	}
 }
 
-func TestWhichRegionsTheCatalogLacks(t *testing.T) {
+func TestDescribeQuorumLoss(t *testing.T) {
 	no := false
 	// Two regions of two nodes, and one of one.
-	world := func(unreachable string, down ...uint32) *v1.GetWorldResponse {
-		seen := &v1.GetWorldResponse{CatalogVoters: []uint32{1, 2, 3, 4, 5}}
+	overview := func(unreachable string, down ...uint32) *v1.GetWorldResponse {
+		response := &v1.GetWorldResponse{CatalogVoters: []uint32{1, 2, 3, 4, 5}}
 		for _, region := range []struct {
 			name  string
 			nodes []uint32
@@ -183,20 +185,20 @@ func TestWhichRegionsTheCatalogLacks(t *testing.T) {
 				}
 				row.Nodes = append(row.Nodes, &v1.WorldNode{Node: node})
 			}
-			seen.Regions = append(seen.Regions, row)
+			response.Regions = append(response.Regions, row)
 		}
-		return seen
+		return response
 	}
 	for _, row := range []struct {
-		seen   *v1.GetWorldResponse
-		wanted string
+		response *v1.GetWorldResponse
+		expected string
 	}{
-		{world(""), ""}, {world("eu"), ""}, {world("ap", 1), ""},
-		{world("eu", 1), "3 of the 5 catalog voters are unreachable (regions: us, eu)."},
+		{overview(""), ""}, {overview("eu"), ""}, {overview("ap", 1), ""},
+		{overview("eu", 1), "3 of the 5 catalog voters are unreachable (regions: us, eu)."},
 		{&v1.GetWorldResponse{}, ""},
 	} {
-		if said := whatTheCatalogLacks(row.seen); said != row.wanted && (row.wanted == "" || !strings.HasPrefix(said, row.wanted)) {
-			t.Errorf("%q, not %q", said, row.wanted)
+		if message := describeQuorumLoss(row.response); message != row.expected && (row.expected == "" || !strings.HasPrefix(message, row.expected)) {
+			t.Errorf("%q, not %q", message, row.expected)
 		}
 	}
 }

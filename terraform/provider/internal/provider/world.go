@@ -1,3 +1,5 @@
+// The provider's connection to the cluster, and its caches of listed resources.
+
 package provider
 
 import (
@@ -15,191 +17,192 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// world is the cluster that one run of the provider talks to, with what it has read of it.
-type world struct {
-	streams  v1.StreamServiceClient
-	access   v1.AccessServiceClient
-	cluster  v1.ClusterServiceClient
-	groups   v1.GroupServiceClient
-	queues   v1.QueueServiceClient
-	events   v1.EventServiceClient
-	billing  v1.BillingServiceClient
-	patience time.Duration
-	// tenant is the one that is meant where a resource names none.
+// clusterClient holds the service clients and the cached listings for one run of the provider.
+type clusterClient struct {
+	streams v1.StreamServiceClient
+	access  v1.AccessServiceClient
+	cluster v1.ClusterServiceClient
+	groups  v1.GroupServiceClient
+	queues  v1.QueueServiceClient
+	events  v1.EventServiceClient
+	billing v1.BillingServiceClient
+	timeout time.Duration
+	// tenant returns the default tenant, for resources that set none.
 	tenant func(context.Context) (string, error)
-	// find looks for the cluster, once, if the provider has not done so.
-	find later
+	// connect connects to the cluster on first use. It is nil unless the provider connects lazily.
+	connect lazyConn
 
-	tenants  *rows[*v1.Tenant]
-	accounts *rows[*v1.ServiceAccount]
-	homes    *rows[*v1.HomeTenant]
-	keys     *rows[*v1.ApiKey]
-	grants   *rows[*v1.Grant]
-	oneByOne claims
+	tenants  *listCache[*v1.Tenant]
+	accounts *listCache[*v1.ServiceAccount]
+	homes    *listCache[*v1.HomeTenant]
+	keys     *listCache[*v1.ApiKey]
+	grants   *listCache[*v1.Grant]
+	locks    keyedLocks
 
-	organisations *rows[*v1.Organisation]
-	quotas        *rows[*v1.Quota]
-	budgets       *rows[*v1.Budget]
-	cards         *rows[*v1.RateCard]
+	organisations *listCache[*v1.Organisation]
+	quotas        *listCache[*v1.Quota]
+	budgets       *listCache[*v1.Budget]
+	rateCards     *listCache[*v1.RateCard]
 
-	mu       sync.Mutex
-	byTenant map[string]*rows[*v1.Stream]
-	// described is the cluster's first description of itself.
-	described *v1.GetTopologyResponse
+	mu              sync.Mutex
+	streamsByTenant map[string]*listCache[*v1.Stream]
+	// cachedTopology is the first GetTopology response of this run.
+	cachedTopology *v1.GetTopologyResponse
 }
 
-func newWorld(conn grpc.ClientConnInterface, wait time.Duration, tenant func(context.Context) (string, error)) *world {
-	conn = patient{conn, wait}
-	w := &world{
+func newClusterClient(conn grpc.ClientConnInterface, timeout time.Duration, tenant func(context.Context) (string, error)) *clusterClient {
+	conn = timeoutConn{conn, timeout}
+	c := &clusterClient{
 		streams: v1.NewStreamServiceClient(conn), access: v1.NewAccessServiceClient(conn), cluster: v1.NewClusterServiceClient(conn),
 		groups: v1.NewGroupServiceClient(conn), queues: v1.NewQueueServiceClient(conn), events: v1.NewEventServiceClient(conn),
-		billing: v1.NewBillingServiceClient(conn), patience: wait, tenant: tenant, byTenant: map[string]*rows[*v1.Stream]{},
+		billing: v1.NewBillingServiceClient(conn), timeout: timeout, tenant: tenant, streamsByTenant: map[string]*listCache[*v1.Stream]{},
 	}
-	w.tenants = listedBy((*v1.Tenant).GetName, func(ctx context.Context, token string) ([]*v1.Tenant, string, error) {
-		page, err := w.access.ListTenants(ctx, &v1.ListTenantsRequest{PageToken: token})
+	c.tenants = newListCache((*v1.Tenant).GetName, func(ctx context.Context, token string) ([]*v1.Tenant, string, error) {
+		page, err := c.access.ListTenants(ctx, &v1.ListTenantsRequest{PageToken: token})
 		return page.GetTenants(), page.GetNextPageToken(), err
 	})
-	w.accounts = listedBy((*v1.ServiceAccount).GetName, func(ctx context.Context, token string) ([]*v1.ServiceAccount, string, error) {
-		page, err := w.access.ListServiceAccounts(ctx, &v1.ListServiceAccountsRequest{PageToken: token})
+	c.accounts = newListCache((*v1.ServiceAccount).GetName, func(ctx context.Context, token string) ([]*v1.ServiceAccount, string, error) {
+		page, err := c.access.ListServiceAccounts(ctx, &v1.ListServiceAccountsRequest{PageToken: token})
 		return page.GetServiceAccounts(), page.GetNextPageToken(), err
 	})
-	w.homes = listedBy((*v1.HomeTenant).GetPrincipal, func(ctx context.Context, token string) ([]*v1.HomeTenant, string, error) {
-		page, err := w.access.ListHomeTenants(ctx, &v1.ListHomeTenantsRequest{PageToken: token})
+	c.homes = newListCache((*v1.HomeTenant).GetPrincipal, func(ctx context.Context, token string) ([]*v1.HomeTenant, string, error) {
+		page, err := c.access.ListHomeTenants(ctx, &v1.ListHomeTenantsRequest{PageToken: token})
 		return page.GetHomeTenants(), page.GetNextPageToken(), err
 	})
-	w.keys = listedBy((*v1.ApiKey).GetId, func(ctx context.Context, token string) ([]*v1.ApiKey, string, error) {
-		page, err := w.access.ListApiKeys(ctx, &v1.ListApiKeysRequest{PageToken: token})
+	c.keys = newListCache((*v1.ApiKey).GetId, func(ctx context.Context, token string) ([]*v1.ApiKey, string, error) {
+		page, err := c.access.ListApiKeys(ctx, &v1.ListApiKeysRequest{PageToken: token})
 		return page.GetKeys(), page.GetNextPageToken(), err
 	})
-	w.grants = listedBy(grantKey, func(ctx context.Context, token string) ([]*v1.Grant, string, error) {
-		page, err := w.access.ListGrants(ctx, &v1.ListGrantsRequest{PageToken: token})
+	c.grants = newListCache(grantKey, func(ctx context.Context, token string) ([]*v1.Grant, string, error) {
+		page, err := c.access.ListGrants(ctx, &v1.ListGrantsRequest{PageToken: token})
 		return page.GetGrants(), page.GetNextPageToken(), err
 	})
-	w.organisations = listedBy((*v1.Organisation).GetName, func(ctx context.Context, token string) ([]*v1.Organisation, string, error) {
-		page, err := w.billing.ListOrganisations(ctx, &v1.ListOrganisationsRequest{PageToken: token})
+	c.organisations = newListCache((*v1.Organisation).GetName, func(ctx context.Context, token string) ([]*v1.Organisation, string, error) {
+		page, err := c.billing.ListOrganisations(ctx, &v1.ListOrganisationsRequest{PageToken: token})
 		return page.GetOrganisations(), page.GetNextPageToken(), err
 	})
-	w.quotas = listedBy(quotaKey, func(ctx context.Context, token string) ([]*v1.Quota, string, error) {
-		page, err := w.billing.ListQuotas(ctx, &v1.ListQuotasRequest{PageToken: token})
-		return each(page.GetQuotas(), (*v1.QuotaStanding).GetQuota), page.GetNextPageToken(), err
+	c.quotas = newListCache(quotaKey, func(ctx context.Context, token string) ([]*v1.Quota, string, error) {
+		page, err := c.billing.ListQuotas(ctx, &v1.ListQuotasRequest{PageToken: token})
+		return mapSlice(page.GetQuotas(), (*v1.QuotaStanding).GetQuota), page.GetNextPageToken(), err
 	})
-	w.budgets = w.budgetsOf("")
-	w.cards = listedBy((*v1.RateCard).GetName, func(ctx context.Context, token string) ([]*v1.RateCard, string, error) {
-		page, err := w.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{PageToken: token})
+	c.budgets = c.budgetsOf("")
+	c.rateCards = newListCache((*v1.RateCard).GetName, func(ctx context.Context, token string) ([]*v1.RateCard, string, error) {
+		page, err := c.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{PageToken: token})
 		return page.GetRateCards(), page.GetNextPageToken(), err
 	})
-	return w
+	return c
 }
 
-// budgetsOf lists anew those of an organisation; "": of all.
-func (w *world) budgetsOf(organisation string) *rows[*v1.Budget] {
-	return listedBy(budgetKey, func(ctx context.Context, token string) ([]*v1.Budget, string, error) {
-		page, err := w.billing.ListBudgets(ctx, &v1.ListBudgetsRequest{Organisation: organisation, WithoutSpend: true, PageToken: token})
-		return each(page.GetBudgets(), (*v1.BudgetStanding).GetBudget), page.GetNextPageToken(), err
+// budgetsOf returns a fresh listing of an organisation's budgets, or of all budgets if organisation is "".
+func (c *clusterClient) budgetsOf(organisation string) *listCache[*v1.Budget] {
+	return newListCache(budgetKey, func(ctx context.Context, token string) ([]*v1.Budget, string, error) {
+		page, err := c.billing.ListBudgets(ctx, &v1.ListBudgetsRequest{Organisation: organisation, WithoutSpend: true, PageToken: token})
+		return mapSlice(page.GetBudgets(), (*v1.BudgetStanding).GetBudget), page.GetNextPageToken(), err
 	})
 }
 
-// each takes a part of each.
-func each[V, P any](all []V, part func(V) P) []P {
-	parts := make([]P, len(all))
-	for i, one := range all {
-		parts[i] = part(one)
+// mapSlice applies a function to each element.
+func mapSlice[V, P any](all []V, transform func(V) P) []P {
+	results := make([]P, len(all))
+	for i, item := range all {
+		results[i] = transform(item)
 	}
-	return parts
+	return results
 }
 
-// enter gives what needs the cluster its world, and says so where there is none. Terraform has not configured the provider while it only validates.
-func enter(data any, diags *diag.Diagnostics) *world {
-	w, _ := data.(*world)
-	if w != nil && w.find != nil {
-		if _, err := w.find(); err != nil {
+// clientFrom returns the client in the provider data, and reports an error if it cannot connect. It returns nil during validation, when
+// Terraform has not configured the provider.
+func clientFrom(data any, diags *diag.Diagnostics) *clusterClient {
+	c, _ := data.(*clusterClient)
+	if c != nil && c.connect != nil {
+		if _, err := c.connect(); err != nil {
 			report(diags, "No cluster is configured", err, nil)
 		}
 	}
-	return w
+	return c
 }
 
-// streamsOf has the rows of a tenant's streams.
-func (w *world) streamsOf(tenant string) *rows[*v1.Stream] {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.byTenant[tenant] == nil {
+// streamsOf returns the cached listing of a tenant's streams.
+func (c *clusterClient) streamsOf(tenant string) *listCache[*v1.Stream] {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.streamsByTenant[tenant] == nil {
 		name := func(stream *v1.Stream) string { return stream.GetName().GetStream() }
-		w.byTenant[tenant] = listedBy(name, func(ctx context.Context, token string) ([]*v1.Stream, string, error) {
-			page, err := w.streams.ListStreams(ctx, &v1.ListStreamsRequest{Tenant: tenant, PageToken: token})
+		c.streamsByTenant[tenant] = newListCache(name, func(ctx context.Context, token string) ([]*v1.Stream, string, error) {
+			page, err := c.streams.ListStreams(ctx, &v1.ListStreamsRequest{Tenant: tenant, PageToken: token})
 			return page.GetStreams(), page.GetNextPageToken(), err
 		})
 	}
-	return w.byTenant[tenant]
+	return c.streamsByTenant[tenant]
 }
 
-// stream reads a stream's row; nil: there is none.
-func (w *world) stream(ctx context.Context, tenant, name string) (*v1.Stream, error) {
-	row, err := w.streamsOf(tenant).get(ctx, name)
-	if row != nil || err != nil && !is(err, "TENANT_NOT_FOUND") {
+// stream returns a stream, from the cache if possible, or nil if it does not exist.
+func (c *clusterClient) stream(ctx context.Context, tenant, name string) (*v1.Stream, error) {
+	row, err := c.streamsOf(tenant).get(ctx, name)
+	if row != nil || err != nil && !hasReason(err, "TENANT_NOT_FOUND") {
 		return row, err
 	}
-	// A list leaves out what the caller may not see. That is not gone, and must not be planned anew.
-	return w.streamNow(ctx, tenant, name)
+	// A listing omits streams that the principal cannot see. Such a stream still exists, and must not be planned for creation.
+	return c.fetchStream(ctx, tenant, name)
 }
 
-// streamNow reads a stream's row past all that was read before; nil: there is none.
-func (w *world) streamNow(ctx context.Context, tenant, name string) (*v1.Stream, error) {
-	answer, err := w.streams.GetStream(ctx, &v1.GetStreamRequest{Stream: &v1.StreamRef{Tenant: tenant, Stream: name}})
-	if is(err, "STREAM_NOT_FOUND") || is(err, "TENANT_NOT_FOUND") {
+// fetchStream reads a stream from the cluster, bypassing the cache. It returns nil if the stream does not exist.
+func (c *clusterClient) fetchStream(ctx context.Context, tenant, name string) (*v1.Stream, error) {
+	response, err := c.streams.GetStream(ctx, &v1.GetStreamRequest{Stream: &v1.StreamRef{Tenant: tenant, Stream: name}})
+	if hasReason(err, "STREAM_NOT_FOUND") || hasReason(err, "TENANT_NOT_FOUND") {
 		return nil, nil
 	}
-	return answer.GetStream(), err
+	return response.GetStream(), err
 }
 
-// deleteStream deletes the stream with this id, and no other that has its name by now.
-func (w *world) deleteStream(ctx context.Context, ref *v1.StreamRef, id uint64) (*v1.DeleteStreamResponse, error) {
-	// Nodes of version 0.1.0 look at the name alone.
-	now, err := w.streamNow(ctx, ref.GetTenant(), ref.GetStream())
-	if err != nil || now == nil {
+// deleteStream deletes the stream with this ID, but never a newer stream with the same name.
+func (c *clusterClient) deleteStream(ctx context.Context, ref *v1.StreamRef, id uint64) (*v1.DeleteStreamResponse, error) {
+	// Nodes of version 0.1.0 ignore the ID, so check it here.
+	current, err := c.fetchStream(ctx, ref.GetTenant(), ref.GetStream())
+	if err != nil || current == nil {
 		return nil, err
 	}
-	if id != 0 && now.GetId() != id {
+	if id != 0 && current.GetId() != id {
 		return nil, &meridian.Error{Reason: meridian.ReasonStreamRecreated, Message: "the stream was deleted and recreated with the same name", Code: codes.FailedPrecondition}
 	}
-	return w.streams.DeleteStream(ctx, &v1.DeleteStreamRequest{Stream: ref, StreamId: id, TimeoutMs: w.timeout()})
+	return c.streams.DeleteStream(ctx, &v1.DeleteStreamRequest{Stream: ref, StreamId: id, TimeoutMs: c.timeoutMs()})
 }
 
-// timeout is how long the provider waits, as the cluster is told: it names nodes that do not answer before that.
-func (w *world) timeout() uint64 { return uint64(w.patience.Milliseconds()) }
+// timeoutMs returns the timeout to send with a request. The cluster responds before it expires, naming the nodes that have not confirmed.
+func (c *clusterClient) timeoutMs() uint64 { return uint64(c.timeout.Milliseconds()) }
 
-// mayLook fails where a list lacks something only because the caller may not see it.
-func (w *world) mayLook(ctx context.Context, permission, resource string) error {
-	answer, err := w.access.CheckAccess(ctx, &v1.CheckAccessRequest{Permission: permission, Resource: resource})
-	if is(err, "TENANT_NOT_FOUND") {
+// checkPermission returns an error if the principal lacks a permission, in which case a listing may be incomplete.
+func (c *clusterClient) checkPermission(ctx context.Context, permission, resource string) error {
+	response, err := c.access.CheckAccess(ctx, &v1.CheckAccessRequest{Permission: permission, Resource: resource})
+	if hasReason(err, "TENANT_NOT_FOUND") {
 		return nil
 	}
-	if err == nil && !answer.GetAllowed() {
-		err = fmt.Errorf("the provider's principal has no permission to check whether the resource exists: %s", answer.GetWhy())
+	if err == nil && !response.GetAllowed() {
+		err = fmt.Errorf("the provider's principal has no permission to check whether the resource exists: %s", response.GetWhy())
 	}
 	return err
 }
 
-// rows answers many reads by one list, and stays right after the provider's own changes.
-type rows[V any] struct {
+// listCache serves many reads from one listing, and is updated with the provider's own changes.
+type listCache[V any] struct {
 	list func(context.Context) (map[string]V, error)
 
-	mu    sync.Mutex
-	known map[string]V
-	// Why there is no list. It is not tried again in this run: thousands of reads would wait one after the other.
+	mu   sync.Mutex
+	rows map[string]V
+	// Error of the failed listing. It is not retried in this run, because thousands of reads would each wait in turn.
 	err error
 }
 
-// listedBy lists rows page by page, each under its key.
-func listedBy[V any](key func(V) string, page func(ctx context.Context, token string) ([]V, string, error)) *rows[V] {
-	return &rows[V]{list: func(ctx context.Context) (map[string]V, error) {
+// newListCache returns a cache that lists rows page by page on first use, and indexes them by key.
+func newListCache[V any](key func(V) string, page func(ctx context.Context, token string) ([]V, string, error)) *listCache[V] {
+	return &listCache[V]{list: func(ctx context.Context) (map[string]V, error) {
 		all, token := map[string]V{}, ""
 		for {
-			some, next, err := page(ctx, token)
+			items, next, err := page(ctx, token)
 			if err != nil {
 				return nil, err
 			}
-			for _, row := range some {
+			for _, row := range items {
 				all[key(row)] = row
 			}
 			if next == "" {
@@ -210,87 +213,87 @@ func listedBy[V any](key func(V) string, page func(ctx context.Context, token st
 	}}
 }
 
-// all has every row; it is the caller's own.
-func (r *rows[V]) all(ctx context.Context) (map[string]V, error) {
+// all returns every row, in a map that the caller may modify.
+func (r *listCache[V]) all(ctx context.Context) (map[string]V, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(ctx); err != nil {
 		return nil, err
 	}
-	own := make(map[string]V, len(r.known))
-	for key, row := range r.known {
-		own[key] = row
+	snapshot := make(map[string]V, len(r.rows))
+	for key, row := range r.rows {
+		snapshot[key] = row
 	}
-	return own, nil
+	return snapshot, nil
 }
 
-// get has one row; the zero value: there is none.
-func (r *rows[V]) get(ctx context.Context, key string) (V, error) {
+// get returns one row, or the zero value if it does not exist.
+func (r *listCache[V]) get(ctx context.Context, key string) (V, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	err := r.load(ctx)
-	return r.known[key], err
+	return r.rows[key], err
 }
 
-func (r *rows[V]) load(ctx context.Context) error {
-	if r.known == nil && r.err == nil {
-		r.known, r.err = r.list(ctx)
+func (r *listCache[V]) load(ctx context.Context) error {
+	if r.rows == nil && r.err == nil {
+		r.rows, r.err = r.list(ctx)
 	}
 	return r.err
 }
 
-// put remembers a row that was created or changed.
-func (r *rows[V]) put(key string, row V) {
+// put records a row that was created or changed.
+func (r *listCache[V]) put(key string, row V) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.known != nil {
-		r.known[key] = row
+	if r.rows != nil {
+		r.rows[key] = row
 	}
 }
 
-// drop forgets a row that was deleted.
-func (r *rows[V]) drop(key string) {
+// remove evicts a row that was deleted.
+func (r *listCache[V]) remove(key string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	delete(r.known, key)
+	delete(r.rows, key)
 }
 
-// patient gives every call an end.
-type patient struct {
+// timeoutConn applies a timeout to every unary call.
+type timeoutConn struct {
 	grpc.ClientConnInterface
-	wait time.Duration
+	timeout time.Duration
 }
 
-// finishing is how long a call goes on after Ctrl-C: what it makes would be there all the same, and Terraform would not know of it.
-const finishing = 5 * time.Second
+// cancelGracePeriod is how long a call continues after Ctrl-C. Otherwise it could create a resource that Terraform never records.
+const cancelGracePeriod = 5 * time.Second
 
-func (p patient) Invoke(ctx context.Context, method string, args, reply any, options ...grpc.CallOption) error {
-	call, end := context.WithTimeout(context.WithoutCancel(ctx), p.wait)
-	defer end()
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(finishing, end) })()
+func (p timeoutConn) Invoke(ctx context.Context, method string, args, reply any, options ...grpc.CallOption) error {
+	call, cancel := context.WithTimeout(context.WithoutCancel(ctx), p.timeout)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(cancelGracePeriod, cancel) })()
 	return p.ClientConnInterface.Invoke(call, method, args, reply, options...)
 }
 
-// unknownYet stands for a cluster of which the configuration will only tell while it is applied.
-type unknownYet struct{}
+// unconfiguredConn fails every call. It is used while the provider block has values that are unknown until the apply.
+type unconfiguredConn struct{}
 
-var errUnknownYet = errors.New("the provider block depends on values that are unknown until other resources are applied. " +
+var errUnconfigured = errors.New("the provider block depends on values that are unknown until other resources are applied. " +
 	"Apply those resources first with -target, or use literal values")
 
-func (unknownYet) tenant(context.Context) (string, error) { return "", errUnknownYet }
+func (unconfiguredConn) tenant(context.Context) (string, error) { return "", errUnconfigured }
 
-func (unknownYet) Invoke(context.Context, string, any, any, ...grpc.CallOption) error {
-	return errUnknownYet
+func (unconfiguredConn) Invoke(context.Context, string, any, any, ...grpc.CallOption) error {
+	return errUnconfigured
 }
 
-func (unknownYet) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
-	return nil, errUnknownYet
+func (unconfiguredConn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, errUnconfigured
 }
 
-// later is a cluster that is looked for once something needs it.
-type later func() (*meridian.Client, error)
+// lazyConn connects to the cluster on first use.
+type lazyConn func() (*meridian.Client, error)
 
-func (l later) tenant(ctx context.Context) (string, error) {
+func (l lazyConn) tenant(ctx context.Context) (string, error) {
 	client, err := l()
 	if err != nil {
 		return "", err
@@ -298,7 +301,7 @@ func (l later) tenant(ctx context.Context) (string, error) {
 	return client.Tenant(ctx)
 }
 
-func (l later) Invoke(ctx context.Context, method string, args, reply any, options ...grpc.CallOption) error {
+func (l lazyConn) Invoke(ctx context.Context, method string, args, reply any, options ...grpc.CallOption) error {
 	client, err := l()
 	if err != nil {
 		return err
@@ -306,15 +309,15 @@ func (l later) Invoke(ctx context.Context, method string, args, reply any, optio
 	return client.Invoke(ctx, method, args, reply, options...)
 }
 
-func (l later) NewStream(ctx context.Context, about *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+func (l lazyConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
 	client, err := l()
 	if err != nil {
 		return nil, err
 	}
-	return client.NewStream(ctx, about, method, options...)
+	return client.NewStream(ctx, desc, method, options...)
 }
 
-// is says whether an error has this stable reason.
-func is(err error, reason string) bool {
+// hasReason reports whether an error has the given stable reason.
+func hasReason(err error, reason string) bool {
 	return meridian.ReasonOf(err) == reason
 }

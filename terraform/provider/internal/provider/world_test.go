@@ -1,3 +1,5 @@
+// Starts the cluster that the acceptance tests share.
+
 package provider
 
 import (
@@ -21,23 +23,23 @@ import (
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
 
-// The provider as terraform-plugin-testing runs it, within the test's own process.
+// factories lets terraform-plugin-testing run the provider in the test's process.
 var factories = map[string]func() (tfprotov6.ProviderServer, error){
 	"meridian": providerserver.NewProtocol6WithError(New("test")()),
 }
 
-// testWorld is three regions on this machine: encrypted, and they ask who calls.
-type testWorld struct {
-	folder, cluster string
-	client          *meridian.Client
-	process         *exec.Cmd
-	ended           <-chan error
+// testCluster is a local three-region cluster with TLS and authentication.
+type testCluster struct {
+	dir, cluster string
+	client       *meridian.Client
+	process      *exec.Cmd
+	exited       <-chan error
 }
 
 var (
-	started   sync.Once
-	theWorld  *testWorld
-	whyNoneIs error
+	startOnce      sync.Once
+	sharedInstance *testCluster
+	startErr       error
 )
 
 func TestMain(m *testing.M) {
@@ -47,17 +49,18 @@ func TestMain(m *testing.M) {
 		_ = os.Setenv("TF_ACC_TERRAFORM_PATH", terraform)
 	}
 	code := m.Run()
-	if theWorld != nil {
-		theWorld.end()
+	if sharedInstance != nil {
+		sharedInstance.stop()
 	}
-	if builtIn != "" {
-		_ = os.RemoveAll(builtIn)
+	if binaryDir != "" {
+		_ = os.RemoveAll(binaryDir)
 	}
 	os.Exit(code)
 }
 
-// live has the world that tests share, each with names of its own in it. Who needs a region to stay down starts another one.
-func live(t *testing.T) *testWorld {
+// sharedCluster returns the cluster that the tests share, so each test must use unique names. A test that needs a region to stay down
+// starts its own.
+func sharedCluster(t *testing.T) *testCluster {
 	t.Helper()
 	if os.Getenv("MERIDIAN_BIN") == "" {
 		t.Skip("MERIDIAN_BIN names no binary")
@@ -65,53 +68,53 @@ func live(t *testing.T) *testWorld {
 	if os.Getenv("TF_ACC_TERRAFORM_PATH") == "" {
 		t.Skip("this machine has no terraform")
 	}
-	started.Do(func() { theWorld, whyNoneIs = startWorld("--respawn") })
-	if whyNoneIs != nil {
-		t.Fatal(whyNoneIs)
+	startOnce.Do(func() { sharedInstance, startErr = startCluster("--respawn") })
+	if startErr != nil {
+		t.Fatal(startErr)
 	}
-	return theWorld
+	return sharedInstance
 }
 
-func startWorld(options ...string) (*testWorld, error) {
-	folder, err := os.MkdirTemp("", "meridian-provider-")
+func startCluster(options ...string) (*testCluster, error) {
+	dir, err := os.MkdirTemp("", "meridian-provider-")
 	if err != nil {
 		return nil, err
 	}
-	log, err := os.Create(filepath.Join(folder, "dev.log"))
+	log, err := os.Create(filepath.Join(dir, "dev.log"))
 	if err != nil {
 		return nil, err
 	}
-	w := &testWorld{folder: folder, cluster: filepath.Join(folder, "data", "cluster.json")}
-	w.process = exec.Command(os.Getenv("MERIDIAN_BIN"), append([]string{"dev", "--secure", "--processes",
-		"--data", filepath.Join(folder, "data"), "--base-port", fmt.Sprint(freePorts())}, options...)...)
-	w.process.Stdout, w.process.Stderr = log, log
-	if err := w.process.Start(); err != nil {
+	c := &testCluster{dir: dir, cluster: filepath.Join(dir, "data", "cluster.json")}
+	c.process = exec.Command(os.Getenv("MERIDIAN_BIN"), append([]string{"dev", "--secure", "--processes",
+		"--data", filepath.Join(dir, "data"), "--base-port", fmt.Sprint(freePorts())}, options...)...)
+	c.process.Stdout, c.process.Stderr = log, log
+	if err := c.process.Start(); err != nil {
 		return nil, err
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- w.process.Wait() }()
-	w.ended = ended
-	for deadline := time.Now().Add(3 * time.Minute); time.Now().Before(deadline) && len(ended) == 0; time.Sleep(200 * time.Millisecond) {
-		if _, err := os.Stat(w.cluster); err != nil {
+	exited := make(chan error, 1)
+	go func() { exited <- c.process.Wait() }()
+	c.exited = exited
+	for deadline := time.Now().Add(3 * time.Minute); time.Now().Before(deadline) && len(exited) == 0; time.Sleep(200 * time.Millisecond) {
+		if _, err := os.Stat(c.cluster); err != nil {
 			continue
 		}
-		if w.client, err = meridian.Connect(context.Background(), meridian.Settings{Cluster: w.cluster}); err == nil {
-			return w, nil
+		if c.client, err = meridian.Connect(context.Background(), meridian.Settings{Cluster: c.cluster}); err == nil {
+			return c, nil
 		}
 	}
-	said, _ := os.ReadFile(log.Name())
-	w.end()
-	return nil, fmt.Errorf("no world: %s", said)
+	output, _ := os.ReadFile(log.Name())
+	c.stop()
+	return nil, fmt.Errorf("no world: %s", output)
 }
 
-func (w *testWorld) end() {
-	_ = w.process.Process.Signal(os.Interrupt)
-	<-w.ended
-	_ = os.RemoveAll(w.folder)
+func (c *testCluster) stop() {
+	_ = c.process.Process.Signal(os.Interrupt)
+	<-c.exited
+	_ = os.RemoveAll(c.dir)
 }
 
-// freePorts finds a base port: the world takes three there, and as many 100 and 200 above. Other tests look for some at the same time.
-// MERIDIAN_PORTS is the first of a thousand to look among.
+// freePorts finds a base port with three free ports at each of the offsets 0, 100 and 200. It picks at random because other tests search
+// at the same time. MERIDIAN_PORTS is the start of the 1,000 ports to search.
 func freePorts() int {
 	first, err := strconv.Atoi(os.Getenv("MERIDIAN_PORTS"))
 	if err != nil {
@@ -121,7 +124,7 @@ func freePorts() int {
 		base := first + 10*rand.IntN(10) + 300*rand.IntN(3)
 		taken := false
 		for node := range 3 {
-			taken = taken || !free(base+node) || !free(base+100+node) || !free(base+200+node)
+			taken = taken || !isPortFree(base+node) || !isPortFree(base+100+node) || !isPortFree(base+200+node)
 		}
 		if !taken {
 			return base
@@ -129,7 +132,7 @@ func freePorts() int {
 	}
 }
 
-func free(port int) bool {
+func isPortFree(port int) bool {
 	listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 	if err == nil {
 		_ = listener.Close()
@@ -137,19 +140,19 @@ func free(port int) bool {
 	return err == nil
 }
 
-// provider is the block that leads to the world.
-func (w *testWorld) provider() string {
-	return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  timeout = \"2m\"\n}\n", w.cluster)
+// provider returns a provider block that connects to the cluster.
+func (c *testCluster) provider() string {
+	return fmt.Sprintf("provider \"meridian\" {\n  cluster = %q\n  timeout = \"2m\"\n}\n", c.cluster)
 }
 
-// direct is the world past Terraform, for changes behind its back.
-func (w *testWorld) direct() *world {
-	return newWorld(w.client, time.Minute, w.client.Tenant)
+// direct returns a client with empty caches, for reads and changes outside Terraform.
+func (c *testCluster) direct() *clusterClient {
+	return newClusterClient(c.client, time.Minute, c.client.Tenant)
 }
 
-// killANode kills the first one, which clients ask first.
-func (w *testWorld) killANode() error {
-	nodes, err := w.nodes()
+// killFirstNode kills the node that clients contact first.
+func (c *testCluster) killFirstNode() error {
+	nodes, err := c.nodes()
 	if err != nil {
 		return err
 	}
@@ -161,16 +164,16 @@ type testNode struct {
 	Pid                   int
 }
 
-// nodes are one of each region: us, eu, ap.
-func (w *testWorld) nodes() ([]testNode, error) {
-	said, err := os.ReadFile(w.cluster)
+// nodes returns the node of each region, in the order us, eu, ap.
+func (c *testCluster) nodes() ([]testNode, error) {
+	output, err := os.ReadFile(c.cluster)
 	if err != nil {
 		return nil, err
 	}
 	var cluster struct {
 		Regions []struct{ Nodes []testNode }
 	}
-	if err := json.Unmarshal(said, &cluster); err != nil {
+	if err := json.Unmarshal(output, &cluster); err != nil {
 		return nil, err
 	}
 	var nodes []testNode

@@ -1,3 +1,5 @@
+// Tests of producing and consuming, including node failures and size limits.
+
 package clients
 
 import (
@@ -18,23 +20,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// What is read is what was produced, however it was compressed and acknowledged.
+// Consumed records equal the produced ones, for every compression codec and acks setting.
 func TestEvents(t *testing.T) {
-	loose := []kgo.Opt{kgo.DisableIdempotentWrite(), kgo.RequiredAcks(kgo.LeaderAck())}
+	leaderAcks := []kgo.Opt{kgo.DisableIdempotentWrite(), kgo.RequiredAcks(kgo.LeaderAck())}
 	for name, options := range map[string][]kgo.Opt{
 		"plain":  {kgo.ProducerBatchCompression(kgo.NoCompression())},
 		"gzip":   {kgo.ProducerBatchCompression(kgo.GzipCompression())},
 		"snappy": {kgo.ProducerBatchCompression(kgo.SnappyCompression())},
 		"lz4":    {kgo.ProducerBatchCompression(kgo.Lz4Compression())},
 		"zstd":   {kgo.ProducerBatchCompression(kgo.ZstdCompression())},
-		"loose":  loose,
+		"loose":  leaderAcks,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ctx := limited(t)
+			ctx := testContext(t)
 			producer := connect(t, "us", options...)
-			topic := create(ctx, t, producer)
-			records := numbered(topic, 0, 1000)
+			topic := createTopic(ctx, t, producer)
+			records := numberedRecords(topic, 0, 1000)
 			for n, record := range records {
 				record.Value = bytes.Repeat(record.Value, 100)
 				record.Timestamp = time.UnixMilli(1_700_000_000_000 + int64(n))
@@ -43,37 +45,37 @@ func TestEvents(t *testing.T) {
 			records[7].Key, records[8].Value = nil, nil
 			produce(ctx, t, producer, records...)
 
-			type place struct {
+			type position struct {
 				partition int32
 				offset    int64
 			}
-			found := map[place]*kgo.Record{}
+			found := map[position]*kgo.Record{}
 			consumer := connect(t, "us", kgo.ConsumeTopics(topic), kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()))
 			for _, record := range read(ctx, t, consumer, len(records)) {
-				found[place{record.Partition, record.Offset}] = record
+				found[position{record.Partition, record.Offset}] = record
 			}
 			for _, sent := range records {
-				came := found[place{sent.Partition, sent.Offset}]
-				if came == nil {
+				received := found[position{sent.Partition, sent.Offset}]
+				if received == nil {
 					t.Fatalf("nothing is at offset %d of partition %d", sent.Offset, sent.Partition)
 				}
-				isSame := bytes.Equal(came.Key, sent.Key) && (came.Key == nil) == (sent.Key == nil) &&
-					bytes.Equal(came.Value, sent.Value) && (came.Value == nil) == (sent.Value == nil) &&
-					came.Timestamp.Equal(sent.Timestamp) && reflect.DeepEqual(came.Headers, sent.Headers)
+				isSame := bytes.Equal(received.Key, sent.Key) && (received.Key == nil) == (sent.Key == nil) &&
+					bytes.Equal(received.Value, sent.Value) && (received.Value == nil) == (sent.Value == nil) &&
+					received.Timestamp.Equal(sent.Timestamp) && reflect.DeepEqual(received.Headers, sent.Headers)
 				if !isSame {
-					t.Fatalf("%+v came for %+v", came, sent)
+					t.Fatalf("%+v came for %+v", received, sent)
 				}
 			}
 		})
 	}
 }
 
-// A reader begins at a time, at the end, or at an offset in the middle of a batch.
+// A consumer can start at a time, relative to the end, or at an offset in the middle of a batch.
 func TestOffsets(t *testing.T) {
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(t, "us", kgo.RecordPartitioner(kgo.ManualPartitioner()))
-	topic := create(ctx, t, client)
-	records := numbered(topic, 0, 100)
+	topic := createTopic(ctx, t, client)
+	records := numberedRecords(topic, 0, 100)
 	for n, record := range records {
 		record.Timestamp = time.UnixMilli(1_700_000_000_000 + 1000*int64(n))
 	}
@@ -84,8 +86,8 @@ func TestOffsets(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for partition, wanted := range []int64{42, 0, 0, 0} {
-		if at, _ := since.Lookup(topic, int32(partition)); at.Err != nil || at.Offset != wanted {
+	for partition, expected := range []int64{42, 0, 0, 0} {
+		if at, _ := since.Lookup(topic, int32(partition)); at.Err != nil || at.Offset != expected {
 			t.Errorf("partition %d: offset %d, %v", partition, at.Offset, at.Err)
 		}
 	}
@@ -94,46 +96,46 @@ func TestOffsets(t *testing.T) {
 		t.Errorf("the latest event: %+v %v", at, err)
 	}
 
-	for _, begin := range []struct {
+	for _, start := range []struct {
 		at    kgo.Offset
 		first int
 	}{
 		{kgo.NewOffset().At(37), 37},
 		{kgo.NewOffset().AfterMilli(1_700_000_041_500), 42},
 		{kgo.NewOffset().AtEnd().Relative(-3), 97},
-		// There is none such: it begins anew.
+		// This offset is out of range, so the consumer resets to the start.
 		{kgo.NewOffset().At(1000), 0},
 	} {
 		reader := connect(t, "us",
-			kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{topic: {0: begin.at}}), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()))
-		if first := read(ctx, t, reader, 100-begin.first)[0]; string(first.Value) != fmt.Sprint(begin.first) {
-			t.Errorf("from %v on event %s came first, and not %d", begin.at, first.Value, begin.first)
+			kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{topic: {0: start.at}}), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()))
+		if first := read(ctx, t, reader, 100-start.first)[0]; string(first.Value) != fmt.Sprint(start.first) {
+			t.Errorf("from %v on event %s came first, and not %d", start.at, first.Value, start.first)
 		}
 		reader.Close()
 	}
 }
 
-// A node dies under a producer: each event is there once, and those of a key are in their order.
+// If a node dies while a producer is sending, each event is stored once, in order for its key.
 func TestNodeDies(t *testing.T) {
 	const count = 20_000
-	ctx := limited(t)
-	// Small batches, many of which are under way.
+	ctx := testContext(t)
+	// Use small batches, so that many are in flight.
 	client := connect(t, "us", kgo.ProducerBatchMaxBytes(4096))
-	topic := create(ctx, t, client)
+	topic := createTopic(ctx, t, client)
 	partitions, err := kadm.NewClient(client).ListTopics(ctx, topic)
 	if err != nil {
 		t.Fatal(err)
 	}
 	leader := partitions[topic].Partitions[0].Leader
 
-	for n, record := range numbered(topic, 0, count) {
+	for n, record := range numberedRecords(topic, 0, count) {
 		client.Produce(ctx, record, func(_ *kgo.Record, err error) {
 			if err != nil {
 				t.Errorf("event %d: %v", n, err)
 			}
 		})
 		if n == count/4 {
-			kill(ctx, t, int(leader))
+			killNode(ctx, t, int(leader))
 		}
 		if n%100 == 0 {
 			time.Sleep(5 * time.Millisecond)
@@ -156,45 +158,45 @@ func TestNodeDies(t *testing.T) {
 		}
 		last[string(record.Key)] = n
 	}
-	// It is started again, and the next test finds it.
-	until(ctx, t, "the node is back", func() bool {
+	// Wait for the node to restart, because the next test needs it.
+	waitUntil(ctx, t, "the node is back", func() bool {
 		_, err := client.Broker(int(leader)).Request(ctx, kmsg.NewPtrMetadataRequest())
 		return err == nil
 	})
 }
 
-// A node that was started again does what it is asked from its first answer on: admin clients do not ask twice.
+// A restarted node must serve its very first request, because admin clients do not retry.
 func TestNodeIsBack(t *testing.T) {
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(t, "us", kgo.RequestRetries(0))
-	topic := create(ctx, t, client)
+	topic := createTopic(ctx, t, client)
 	partitions, err := kadm.NewClient(client).ListTopics(ctx, topic)
 	if err != nil {
 		t.Fatal(err)
 	}
 	node := int(partitions[topic].Partitions[0].Leader)
-	kill(ctx, t, node)
+	killNode(ctx, t, node)
 	request := kmsg.NewPtrCreateTopicsRequest()
 	request.Topics = []kmsg.CreateTopicsRequestTopic{{Topic: topic + "-again", NumPartitions: 1, ReplicationFactor: -1}}
-	until(ctx, t, "the node is back", func() bool {
-		answer, err := request.RequestWith(ctx, client.Broker(node))
-		if err == nil && answer.Topics[0].ErrorCode != 0 {
-			t.Errorf("%v: %s", kerr.ErrorForCode(answer.Topics[0].ErrorCode), *answer.Topics[0].ErrorMessage)
+	waitUntil(ctx, t, "the node is back", func() bool {
+		response, err := request.RequestWith(ctx, client.Broker(node))
+		if err == nil && response.Topics[0].ErrorCode != 0 {
+			t.Errorf("%v: %s", kerr.ErrorForCode(response.Topics[0].ErrorCode), *response.Topics[0].ErrorMessage)
 		}
 		return err == nil
 	})
 }
 
-// kill ends a node's process. A node that an earlier test killed answers clients shortly before `meridian dev` records its new process.
-func kill(ctx context.Context, t *testing.T, node int) {
+// killNode kills a node's process. It retries because a restarted node serves clients shortly before `meridian dev` records its new PID.
+func killNode(ctx context.Context, t *testing.T, node int) {
 	t.Helper()
-	until(ctx, t, "the node is killed", func() bool { return syscall.Kill(process(t, node), syscall.SIGKILL) == nil })
+	waitUntil(ctx, t, "the node is killed", func() bool { return syscall.Kill(nodePID(t, node), syscall.SIGKILL) == nil })
 }
 
-// process finds a node's process, in the file that `meridian dev` has written.
-func process(t *testing.T, node int) int {
+// nodePID reads a node's process ID from the cluster file of `meridian dev`.
+func nodePID(t *testing.T, node int) int {
 	t.Helper()
-	var world struct {
+	var cluster struct {
 		Regions []struct {
 			Nodes []struct {
 				ID  int `json:"id"`
@@ -206,13 +208,13 @@ func process(t *testing.T, node int) int {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := json.Unmarshal(text, &world); err != nil {
+	if err := json.Unmarshal(text, &cluster); err != nil {
 		t.Fatal(err)
 	}
-	for _, region := range world.Regions {
-		for _, known := range region.Nodes {
-			if known.ID == node {
-				return known.PID
+	for _, region := range cluster.Regions {
+		for _, candidate := range region.Nodes {
+			if candidate.ID == node {
+				return candidate.PID
 			}
 		}
 	}
@@ -220,48 +222,48 @@ func process(t *testing.T, node int) int {
 	return 0
 }
 
-// What is not there is refused at once, and nothing is made by a mistyped name.
-func TestRefusals(t *testing.T) {
-	ctx := limited(t)
+// An unknown topic is rejected immediately and is not auto-created. An oversized record is rejected too.
+func TestUnknownTopicAndOversizedRecord(t *testing.T) {
+	ctx := testContext(t)
 	client := connect(t, "us", kgo.AllowAutoTopicCreation(), kgo.UnknownTopicRetries(1))
 	_, err := client.ProduceSync(ctx, &kgo.Record{Topic: "ordesr", Value: []byte("1")}).First()
-	refused(t, err, kerr.UnknownTopicOrPartition)
+	expectError(t, err, kerr.UnknownTopicOrPartition)
 
-	topic := create(ctx, t, client)
+	topic := createTopic(ctx, t, client)
 	long := &kgo.Record{Topic: topic, Value: []byte(strings.Repeat("x", 2<<20))}
 	_, err = connect(t, "us", kgo.ProducerBatchMaxBytes(4<<20), kgo.ProducerBatchCompression(kgo.NoCompression())).ProduceSync(ctx, long).First()
-	refused(t, err, kerr.MessageTooLarge)
+	expectError(t, err, kerr.MessageTooLarge)
 }
 
-// A topic takes events as large as its max.message.bytes, and the other region gives them to all its readers.
+// A topic accepts events up to its max.message.bytes, and both Kafka and native consumers in the other region receive them.
 func TestLargeEvents(t *testing.T) {
-	ctx := limited(t)
+	ctx := testContext(t)
 	producer := connect(t, "us", kgo.ProducerBatchMaxBytes(8<<20), kgo.ProducerBatchCompression(kgo.NoCompression()))
-	topicOf := func(most string) string {
-		topic := t.Name() + "-" + most
-		if _, err := kadm.NewClient(producer).CreateTopic(ctx, 1, -1, map[string]*string{"max.message.bytes": &most}, topic); err != nil {
+	topicOf := func(maxBytes string) string {
+		topic := t.Name() + "-" + maxBytes
+		if _, err := kadm.NewClient(producer).CreateTopic(ctx, 1, -1, map[string]*string{"max.message.bytes": &maxBytes}, topic); err != nil {
 			t.Fatal(err)
 		}
 		return topic
 	}
-	// It is JSON, which `meridian consume` prints as it is.
+	// The value is JSON, which `meridian consume` prints unchanged.
 	value := []byte(`"` + strings.Repeat("x", 5<<20) + `"`)
 	topic := topicOf("10485760")
 	produce(ctx, t, producer, &kgo.Record{Topic: topic, Value: value})
 
-	untilThere(ctx, t, connect(t, "eu"), "us."+topic)
-	if came := read(ctx, t, reader(t, "eu", "us."+topic, kgo.ReadCommitted()), 1)[0].Value; !bytes.Equal(came, value) {
-		t.Errorf("other bytes came in eu: %d of them", len(came))
+	awaitTopic(ctx, t, connect(t, "eu"), "us."+topic)
+	if received := read(ctx, t, newConsumer(t, "eu", "us."+topic, kgo.ReadCommitted()), 1)[0].Value; !bytes.Equal(received, value) {
+		t.Errorf("other bytes came in eu: %d of them", len(received))
 	}
 	printed := meridian(t, "consume", topic, "--region", "eu", "--from", "start", "--limit", "1")
 	if !strings.Contains(printed, string(value)) {
 		t.Errorf("meridian consume prints %d bytes: %.200s", len(printed), printed)
 	}
 
-	for most, over := range map[string]int{"1000": 1000, "3000000": 3_000_000} {
-		topic := topicOf(most)
-		produce(ctx, t, producer, &kgo.Record{Topic: topic, Value: value[:over-100]})
-		_, err := producer.ProduceSync(ctx, &kgo.Record{Topic: topic, Value: value[:over]}).First()
-		refused(t, err, kerr.MessageTooLarge)
+	for maxBytes, limit := range map[string]int{"1000": 1000, "3000000": 3_000_000} {
+		topic := topicOf(maxBytes)
+		produce(ctx, t, producer, &kgo.Record{Topic: topic, Value: value[:limit-100]})
+		_, err := producer.ProduceSync(ctx, &kgo.Record{Topic: topic, Value: value[:limit]}).First()
+		expectError(t, err, kerr.MessageTooLarge)
 	}
 }

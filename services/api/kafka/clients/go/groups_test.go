@@ -1,3 +1,5 @@
+// Tests of consumer groups with each rebalance protocol.
+
 package clients
 
 import (
@@ -10,33 +12,33 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Members share a topic, and each event is handled once, also while members come and go.
+// Members share a topic, and each event is handled once, even while members join and leave.
 func TestGroups(t *testing.T) {
 	for name, options := range protocols {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ctx := limited(t)
+			ctx := testContext(t)
 			client := connect(t, "us")
-			topic := create(ctx, t, client)
+			topic := createTopic(ctx, t, client)
 			handled := make(chan *kgo.Record, 1000)
 			first := join(t, "us", topic, []string{topic}, handled, options...)
-			produce(ctx, t, client, numbered(topic, 0, 100)...)
+			produce(ctx, t, client, numberedRecords(topic, 0, 100)...)
 			second := join(t, "us", topic, []string{topic}, handled, options...)
-			until(ctx, t, "they share the partitions", func() bool {
+			waitUntil(ctx, t, "they share the partitions", func() bool {
 				return len(first.partitions(topic)) == 2 && len(second.partitions(topic)) == 2
 			})
-			produce(ctx, t, client, numbered(topic, 100, 200)...)
-			if found := gather(ctx, t, handled, 200); !slices.Equal(found, values(numbered(topic, 0, 200))) {
+			produce(ctx, t, client, numberedRecords(topic, 100, 200)...)
+			if found := collectHandled(ctx, t, handled, 200); !slices.Equal(found, values(numberedRecords(topic, 0, 200))) {
 				t.Errorf("%v were handled", found)
 			}
-			checkDone(ctx, t, client, topic)
+			awaitCommitted(ctx, t, client, topic)
 
 			second.leave(t)
-			until(ctx, t, "the first one has all", func() bool { return len(first.partitions(topic)) == 4 })
-			produce(ctx, t, client, numbered(topic, 200, 300)...)
-			gather(ctx, t, handled, 100)
+			waitUntil(ctx, t, "the first one has all", func() bool { return len(first.partitions(topic)) == 4 })
+			produce(ctx, t, client, numberedRecords(topic, 200, 300)...)
+			collectHandled(ctx, t, handled, 100)
 			first.leave(t)
-			checkDone(ctx, t, client, topic)
+			awaitCommitted(ctx, t, client, topic)
 			if len(handled) > 0 {
 				t.Errorf("%d events came again", len(handled))
 			}
@@ -44,15 +46,15 @@ func TestGroups(t *testing.T) {
 	}
 }
 
-// checkDone sees to it that the group of a topic's name has committed all of it.
-func checkDone(ctx context.Context, t *testing.T, client *kgo.Client, topic string) {
+// awaitCommitted waits until the group that is named after the topic has committed its end offsets.
+func awaitCommitted(ctx context.Context, t *testing.T, client *kgo.Client, topic string) {
 	t.Helper()
 	admin := kadm.NewClient(client)
 	ends, err := admin.ListEndOffsets(ctx, topic)
 	if err != nil {
 		t.Fatal(err)
 	}
-	until(ctx, t, "all is committed", func() bool {
+	waitUntil(ctx, t, "all is committed", func() bool {
 		committed, err := admin.FetchOffsets(ctx, topic)
 		if kerr.IsRetriable(err) {
 			return false
@@ -68,42 +70,42 @@ func checkDone(ctx context.Context, t *testing.T, client *kgo.Client, topic stri
 	})
 }
 
-// A copy of a service that is started again under its name has its partitions back, and the other one does not notice.
+// A static member that restarts gets its partitions back, and the other member loses none.
 func TestStaticMembers(t *testing.T) {
 	for _, name := range []string{"cooperative", "server-side"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ctx := limited(t)
+			ctx := testContext(t)
 			client := connect(t, "us")
-			topic := create(ctx, t, client)
+			topic := createTopic(ctx, t, client)
 			handled := make(chan *kgo.Record, 1000)
 			start := func(instance string) *member {
 				return join(t, "us", topic, []string{topic}, handled, append([]kgo.Opt{kgo.InstanceID(instance)}, protocols[name]...)...)
 			}
 			first, second := start("billing-0"), start("billing-1")
-			until(ctx, t, "they share the partitions", func() bool {
+			waitUntil(ctx, t, "they share the partitions", func() bool {
 				return len(first.partitions(topic)) == 2 && len(second.partitions(topic)) == 2
 			})
-			had, lost := second.partitions(topic), first.hasLost()
+			before, lost := second.partitions(topic), first.revokedCount()
 			second.leave(t)
 			second = start("billing-1")
-			until(ctx, t, "it has partitions again", func() bool { return len(second.partitions(topic)) > 0 })
-			if has := second.partitions(topic); !slices.Equal(has, had) {
-				t.Errorf("it has %v, and had %v", has, had)
+			waitUntil(ctx, t, "it has partitions again", func() bool { return len(second.partitions(topic)) > 0 })
+			if after := second.partitions(topic); !slices.Equal(after, before) {
+				t.Errorf("it has %v, and had %v", after, before)
 			}
-			produce(ctx, t, client, numbered(topic, 0, 100)...)
-			gather(ctx, t, handled, 100)
-			if first.hasLost() != lost {
+			produce(ctx, t, client, numberedRecords(topic, 0, 100)...)
+			collectHandled(ctx, t, handled, 100)
+			if first.revokedCount() != lost {
 				t.Error("the other one had to give up something")
 			}
 
-			// Somebody says that it does not come back.
+			// Removing the stopped member explicitly reassigns its partitions.
 			second.leave(t)
 			left, err := kadm.NewClient(client).LeaveGroup(ctx, kadm.LeaveGroup(topic).InstanceIDs("billing-1"))
 			if err != nil || left.Error() != nil {
 				t.Fatalf("%+v %v", left, err)
 			}
-			until(ctx, t, "the first one has all", func() bool { return len(first.partitions(topic)) == 4 })
+			waitUntil(ctx, t, "the first one has all", func() bool { return len(first.partitions(topic)) == 4 })
 		})
 	}
 }

@@ -7,31 +7,31 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Offsets that a transaction has left behind the copies are no copies: an import that comes again goes on with the next event.
-func TestImportGoesOnBehindTransactions(t *testing.T) {
+// Offsets that transactions use in the target topic do not count as imported records, so a repeated import resumes with the next event.
+func TestImportResumesAfterTransactions(t *testing.T) {
 	t.Parallel()
-	ctx := limited(t)
+	ctx := testContext(t)
 	manual := kgo.RecordPartitioner(kgo.ManualPartitioner())
-	client, producer := connect(t, "us", manual), transactional(t, manual)
-	topic := create(ctx, t, client)
+	client, producer := connect(t, "us", manual), transactionalProducer(t, manual)
+	topic := createTopic(ctx, t, client)
 	copied := topic + "-copy"
 	run := func() {
 		meridian(t, "import", "kafka", "--bootstrap-server", os.Getenv("KAFKA_US"), "--region", "us", "--topic", topic,
 			"--rename", topic+"="+copied, "--no-groups", "--until-caught-up")
 	}
-	produce(ctx, t, client, numbered(topic, 0, 3)...)
+	produce(ctx, t, client, numberedRecords(topic, 0, 3)...)
 	run()
-	untilThere(ctx, t, producer, copied)
-	// In a partition with copies, and in one without.
-	own := numbered(copied, 100, 102)
-	own[1].Partition = 1
-	begin(ctx, t, producer, own)
-	end(ctx, t, producer, kgo.TryCommit)
-	begin(ctx, t, producer, numbered(copied, 200, 205))
-	end(ctx, t, producer, kgo.TryAbort)
-	later := numbered(topic, 3, 9)
+	awaitTopic(ctx, t, producer, copied)
+	// Write to one partition with imported records, and to one without.
+	direct := numberedRecords(copied, 100, 102)
+	direct[1].Partition = 1
+	beginTransaction(ctx, t, producer, direct)
+	endTransaction(ctx, t, producer, kgo.TryCommit)
+	beginTransaction(ctx, t, producer, numberedRecords(copied, 200, 205))
+	endTransaction(ctx, t, producer, kgo.TryAbort)
+	later := numberedRecords(topic, 3, 9)
 	later[5].Partition = 1
 	produce(ctx, t, client, later...)
 	run()
-	gets(ctx, t, reader(t, "us", copied, kgo.ReadCommitted()), append(numbered(topic, 0, 9), own...))
+	expectRecords(ctx, t, newConsumer(t, "us", copied, kgo.ReadCommitted()), append(numberedRecords(topic, 0, 9), direct...))
 }

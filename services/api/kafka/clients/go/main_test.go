@@ -1,4 +1,4 @@
-// Package clients has tests of the Kafka listener with franz-go. ../test.sh runs them against a world of their own.
+// Package clients tests the Kafka listener with franz-go. ../test.sh runs the tests against a cluster that it starts.
 package clients
 
 import (
@@ -20,15 +20,15 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 )
 
-// limited ends what takes too long.
-func limited(t *testing.T) context.Context {
+// testContext returns a context that expires after one minute.
+func testContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// settings are those of a client of a region, and these.
-func settings(t *testing.T, region string, options ...kgo.Opt) []kgo.Opt {
+// clientOptions returns the options for connecting to a region, followed by the given ones.
+func clientOptions(t *testing.T, region string, options ...kgo.Opt) []kgo.Opt {
 	t.Helper()
 	seeds := os.Getenv("KAFKA_" + strings.ToUpper(region))
 	if seeds == "" {
@@ -37,10 +37,10 @@ func settings(t *testing.T, region string, options ...kgo.Opt) []kgo.Opt {
 	return append([]kgo.Opt{kgo.SeedBrokers(strings.Split(seeds, ",")...), kgo.MetadataMinAge(100 * time.Millisecond)}, options...)
 }
 
-// connect opens a client of a region, which ends with the test.
+// connect creates a client for a region, and closes it when the test ends.
 func connect(t *testing.T, region string, options ...kgo.Opt) *kgo.Client {
 	t.Helper()
-	client, err := kgo.NewClient(settings(t, region, options...)...)
+	client, err := kgo.NewClient(clientOptions(t, region, options...)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,8 +48,8 @@ func connect(t *testing.T, region string, options ...kgo.Opt) *kgo.Client {
 	return client
 }
 
-// secured shows an API key to nodes that ask for one.
-func secured(t *testing.T, key string) []kgo.Opt {
+// withAPIKey returns the options for TLS and SASL/PLAIN with an API key.
+func withAPIKey(t *testing.T, key string) []kgo.Opt {
 	t.Helper()
 	ca, err := os.ReadFile(os.Getenv("MERIDIAN_TLS_CA"))
 	if err != nil {
@@ -63,8 +63,8 @@ func secured(t *testing.T, key string) []kgo.Opt {
 	}
 }
 
-// create makes a topic of four partitions, named after the test.
-func create(ctx context.Context, t *testing.T, client *kgo.Client) string {
+// createTopic creates a topic with four partitions, named after the test.
+func createTopic(ctx context.Context, t *testing.T, client *kgo.Client) string {
 	t.Helper()
 	name := strings.ReplaceAll(t.Name(), "/", "-")
 	if _, err := kadm.NewClient(client).CreateTopic(ctx, 4, -1, nil, name); err != nil {
@@ -73,10 +73,10 @@ func create(ctx context.Context, t *testing.T, client *kgo.Client) string {
 	return name
 }
 
-// until waits for something that comes about by itself.
-func until(ctx context.Context, t *testing.T, what string, isSo func() bool) {
+// waitUntil polls a condition, and fails the test if the context expires first.
+func waitUntil(ctx context.Context, t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	for !isSo() {
+	for !condition() {
 		select {
 		case <-time.After(50 * time.Millisecond):
 		case <-ctx.Done():
@@ -85,17 +85,17 @@ func until(ctx context.Context, t *testing.T, what string, isSo func() bool) {
 	}
 }
 
-// untilThere waits until a region knows a topic.
-func untilThere(ctx context.Context, t *testing.T, client *kgo.Client, topic string) {
+// awaitTopic waits until the client's region lists a topic.
+func awaitTopic(ctx context.Context, t *testing.T, client *kgo.Client, topic string) {
 	t.Helper()
-	until(ctx, t, topic+" is there", func() bool {
+	waitUntil(ctx, t, topic+" is there", func() bool {
 		topics, err := kadm.NewClient(client).ListTopics(ctx, topic)
 		return err == nil && topics[topic].Err == nil
 	})
 }
 
-// numbered is a record for each number, with ten keys in turns.
-func numbered(topic string, from, to int) []*kgo.Record {
+// numberedRecords returns a record for each number in [from, to), cycling through ten keys.
+func numberedRecords(topic string, from, to int) []*kgo.Record {
 	var records []*kgo.Record
 	for n := from; n < to; n++ {
 		records = append(records, &kgo.Record{Topic: topic, Key: fmt.Append(nil, "key-", n%10), Value: fmt.Append(nil, n)})
@@ -110,7 +110,7 @@ func produce(ctx context.Context, t *testing.T, client *kgo.Client, records ...*
 	}
 }
 
-// read gives so many records, in the order in which they come.
+// read consumes exactly count records, and returns them in the order of arrival.
 func read(ctx context.Context, t *testing.T, client *kgo.Client, count int) []*kgo.Record {
 	t.Helper()
 	var records []*kgo.Record
@@ -127,7 +127,7 @@ func read(ctx context.Context, t *testing.T, client *kgo.Client, count int) []*k
 	return records
 }
 
-// values is what records say, sorted.
+// values returns the records' values, sorted.
 func values(records []*kgo.Record) []string {
 	var values []string
 	for _, record := range records {
@@ -137,20 +137,20 @@ func values(records []*kgo.Record) []string {
 	return values
 }
 
-// refused checks that Kafka's error for something is this one.
-func refused(t *testing.T, err error, wanted *kerr.Error) {
+// expectError checks that err is the expected Kafka error.
+func expectError(t *testing.T, err error, expected *kerr.Error) {
 	t.Helper()
-	if !errors.Is(err, wanted) {
-		t.Errorf("%v, and not %s", err, wanted.Message)
+	if !errors.Is(err, expected) {
+		t.Errorf("%v, and not %s", err, expected.Message)
 	}
 }
 
-// meridian runs a command on the world.
+// meridian runs the CLI against the test cluster, and returns its output.
 func meridian(t *testing.T, arguments ...string) string {
 	t.Helper()
-	said, err := exec.Command(os.Getenv("MERIDIAN_BIN"), arguments...).CombinedOutput()
+	output, err := exec.Command(os.Getenv("MERIDIAN_BIN"), arguments...).CombinedOutput()
 	if err != nil {
-		t.Fatalf("meridian %s: %v\n%s", strings.Join(arguments, " "), err, said)
+		t.Fatalf("meridian %s: %v\n%s", strings.Join(arguments, " "), err, output)
 	}
-	return string(said)
+	return string(output)
 }

@@ -1,3 +1,5 @@
+// A consumer group member for use in tests.
+
 package clients
 
 import (
@@ -12,7 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// protocols are the ways in which members of a group share the work.
+// protocols has the client options for each rebalance protocol.
 var protocols = map[string][]kgo.Opt{
 	"eager":       {kgo.Balancers(kgo.RangeBalancer())},
 	"cooperative": {kgo.Balancers(kgo.CooperativeStickyBalancer())},
@@ -20,25 +22,25 @@ var protocols = map[string][]kgo.Opt{
 	"server-side": {kgo.Balancers(kgo.StickyBalancer()), kgo.ServerSideBalancer()},
 }
 
-// member reads as a group, and commits each batch that it has handled before it lets go of partitions.
+// member is a group consumer that commits each handled batch before it releases partitions.
 type member struct {
 	client *kgo.Client
 	stop   context.CancelFunc
-	ended  chan error
+	exited chan error
 
 	lock sync.Mutex
-	// What it has, by topic.
-	has map[string]map[int32]bool
-	// How often something was taken from it.
-	taken int
+	// Currently assigned partitions, by topic.
+	assigned map[string]map[int32]bool
+	// Number of partitions that were revoked or lost so far.
+	revoked int
 }
 
-// join lets a member begin, which hands on what it reads.
+// join starts a group member that sends the records it consumes to handled.
 func join(t *testing.T, region, group string, topics []string, handled chan<- *kgo.Record, options ...kgo.Opt) *member {
 	t.Helper()
-	member := &member{ended: make(chan error, 1), has: map[string]map[int32]bool{}}
-	change := func(has bool) func(context.Context, *kgo.Client, map[string][]int32) {
-		return func(_ context.Context, _ *kgo.Client, changed map[string][]int32) { member.change(changed, has) }
+	member := &member{exited: make(chan error, 1), assigned: map[string]map[int32]bool{}}
+	change := func(isAssigned bool) func(context.Context, *kgo.Client, map[string][]int32) {
+		return func(_ context.Context, _ *kgo.Client, changed map[string][]int32) { member.change(changed, isAssigned) }
 	}
 	options = append([]kgo.Opt{
 		kgo.ConsumerGroup(group), kgo.ConsumeTopics(topics...), kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
@@ -48,8 +50,8 @@ func join(t *testing.T, region, group string, topics []string, handled chan<- *k
 	member.client = connect(t, region, options...)
 	ctx, stop := context.WithCancel(t.Context())
 	member.stop = stop
-	go func() { member.ended <- member.work(ctx, handled) }()
-	// Else the client would wait for it for ever.
+	go func() { member.exited <- member.work(ctx, handled) }()
+	// Without this, closing the client would wait for the member forever.
 	t.Cleanup(func() { member.leave(t) })
 	return member
 }
@@ -61,7 +63,7 @@ func (m *member) work(ctx context.Context, handled chan<- *kgo.Record) error {
 		for _, record := range records {
 			handled <- record
 		}
-		// Also if it was told to end meanwhile.
+		// Commit even if ctx has been cancelled.
 		if err := m.client.CommitRecords(context.Background(), records...); err != nil {
 			return err
 		}
@@ -75,50 +77,50 @@ func (m *member) work(ctx context.Context, handled chan<- *kgo.Record) error {
 	}
 }
 
-func (m *member) change(changed map[string][]int32, has bool) {
+func (m *member) change(changed map[string][]int32, isAssigned bool) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
 	for topic, partitions := range changed {
-		if m.has[topic] == nil {
-			m.has[topic] = map[int32]bool{}
+		if m.assigned[topic] == nil {
+			m.assigned[topic] = map[int32]bool{}
 		}
 		for _, partition := range partitions {
-			if has {
-				m.has[topic][partition] = true
+			if isAssigned {
+				m.assigned[topic][partition] = true
 			} else {
-				delete(m.has[topic], partition)
-				m.taken++
+				delete(m.assigned[topic], partition)
+				m.revoked++
 			}
 		}
 	}
 }
 
-// partitions are those that it has of a topic.
+// partitions returns the member's assigned partitions of a topic, sorted.
 func (m *member) partitions(topic string) []int32 {
 	m.lock.Lock()
 	defer m.lock.Unlock()
-	return slices.Sorted(maps.Keys(m.has[topic]))
+	return slices.Sorted(maps.Keys(m.assigned[topic]))
 }
 
-func (m *member) hasLost() int {
+func (m *member) revokedCount() int {
 	m.lock.Lock()
 	defer m.lock.Unlock()
-	return m.taken
+	return m.revoked
 }
 
-// leave ends a member, after all that it has handled is committed. A second time it does nothing.
+// leave stops the member after it has committed all handled records. It is idempotent.
 func (m *member) leave(t *testing.T) {
 	t.Helper()
 	m.stop()
-	if err := <-m.ended; err != nil && !errors.Is(err, context.Canceled) {
+	if err := <-m.exited; err != nil && !errors.Is(err, context.Canceled) {
 		t.Errorf("a member ended: %v", err)
 	}
-	m.ended <- nil
+	m.exited <- nil
 	m.client.CloseAllowingRebalance()
 }
 
-// gather takes what members have handled until there are so many, and checks that nothing came twice.
-func gather(ctx context.Context, t *testing.T, handled <-chan *kgo.Record, count int) []string {
+// collectHandled receives count records from handled, checks for duplicates, and returns the sorted values.
+func collectHandled(ctx context.Context, t *testing.T, handled <-chan *kgo.Record, count int) []string {
 	t.Helper()
 	seen := map[string]bool{}
 	for len(seen) < count {

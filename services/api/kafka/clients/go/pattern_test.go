@@ -8,19 +8,19 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// The coordinator finds the topics of a pattern, those of other regions too, and notices those that come and go.
+// The coordinator resolves a regex subscription, including other regions' topics, and follows topic creations and deletions.
 func TestPatterns(t *testing.T) {
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(t, "us")
 	admin := kadm.NewClient(client)
-	first := create(ctx, t, client)
+	first := createTopic(ctx, t, client)
 	const pattern = `^(eu\.)?TestPatterns(-\d+)?$`
 	handled := make(chan *kgo.Record, 100)
 	member := join(t, "us", first, []string{pattern}, handled, append([]kgo.Opt{kgo.ConsumeRegex()}, protocols["server-side"]...)...)
-	produce(ctx, t, client, numbered(first, 0, 10)...)
-	gather(ctx, t, handled, 10)
+	produce(ctx, t, client, numberedRecords(first, 0, 10)...)
+	collectHandled(ctx, t, handled, 10)
 
-	has := func(topics ...string) func() bool {
+	isAssigned := func(topics ...string) func() bool {
 		return func() bool {
 			groups, err := admin.DescribeConsumerGroups(ctx, first)
 			members := groups[first].Members
@@ -39,10 +39,10 @@ func TestPatterns(t *testing.T) {
 	if _, err := admin.CreateTopics(ctx, 1, -1, nil, later, first+"-other"); err != nil {
 		t.Fatal(err)
 	}
-	until(ctx, t, "it has the new topic", has(first, later, "eu."+first, "eu."+later))
+	waitUntil(ctx, t, "it has the new topic", isAssigned(first, later, "eu."+first, "eu."+later))
 	if _, err := admin.DeleteTopic(ctx, later); err != nil {
 		t.Fatal(err)
 	}
-	until(ctx, t, "it has it no more", has(first, "eu."+first))
+	waitUntil(ctx, t, "it has it no more", isAssigned(first, "eu."+first))
 	member.leave(t)
 }

@@ -10,73 +10,74 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Both regions publish to a stream, and each reads what the other one does as a topic of its own, at the same offsets.
+// Both regions publish to a stream. Each reads the other's events as a separate topic, at the same offsets.
 func TestRegions(t *testing.T) {
-	ctx := limited(t)
+	ctx := testContext(t)
 	us, eu := connect(t, "us"), connect(t, "eu")
-	topic := create(ctx, t, us)
-	untilThere(ctx, t, eu, topic)
-	sent := numbered(topic, 0, 100)
+	topic := createTopic(ctx, t, us)
+	awaitTopic(ctx, t, eu, topic)
+	sent := numberedRecords(topic, 0, 100)
 	produce(ctx, t, us, sent...)
-	produce(ctx, t, eu, numbered(topic, 100, 150)...)
+	produce(ctx, t, eu, numberedRecords(topic, 100, 150)...)
 
 	reader := connect(t, "eu", kgo.ConsumeTopics(topic, "us."+topic), kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()))
-	type place struct {
+	type position struct {
 		partition int32
 		offset    int64
 	}
-	far, own := map[place]string{}, 0
+	mirrored, local := map[position]string{}, 0
 	for _, record := range read(ctx, t, reader, 150) {
 		if record.Topic == topic {
-			own++
+			local++
 		} else {
-			far[place{record.Partition, record.Offset}] = string(record.Value)
+			mirrored[position{record.Partition, record.Offset}] = string(record.Value)
 		}
 	}
-	if own != 50 {
-		t.Errorf("%d events are from eu", own)
+	if local != 50 {
+		t.Errorf("%d events are from eu", local)
 	}
 	for _, record := range sent {
-		if came := far[place{record.Partition, record.Offset}]; came != string(record.Value) {
-			t.Errorf("at offset %d of partition %d there is %q in eu, and %q in us", record.Offset, record.Partition, came, record.Value)
+		if received := mirrored[position{record.Partition, record.Offset}]; received != string(record.Value) {
+			t.Errorf("at offset %d of partition %d there is %q in eu, and %q in us", record.Offset, record.Partition, received, record.Value)
 		}
 	}
 
 	_, err := eu.ProduceSync(ctx, &kgo.Record{Topic: "us." + topic, Value: []byte("1")}).First()
-	refused(t, err, kerr.InvalidTopicException)
+	expectError(t, err, kerr.InvalidTopicException)
 	deleted, err := kadm.NewClient(eu).DeleteTopic(ctx, "us."+topic)
 	if err == nil {
 		t.Errorf("what us publishes was deleted in eu: %+v", deleted)
 	}
 }
 
-// A service runs in one region and stands by in another. There it goes on where it was, also with what the first region has published since.
-func TestServiceMoves(t *testing.T) {
+// A global group fails over to a standby member in another region. That member resumes at the committed positions, and also gets the
+// first region's later events.
+func TestGlobalGroupFailover(t *testing.T) {
 	for name, options := range protocols {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ctx := limited(t)
+			ctx := testContext(t)
 			us, eu := connect(t, "us"), connect(t, "eu")
-			topic := create(ctx, t, us)
-			untilThere(ctx, t, eu, topic)
+			topic := createTopic(ctx, t, us)
+			awaitTopic(ctx, t, eu, topic)
 			meridian(t, "group", "create", topic, topic, "--scope", "global", "--region", "us")
 
 			handled := make(chan *kgo.Record, 1000)
 			active := join(t, "us", topic, []string{topic, "eu." + topic}, handled, options...)
-			produce(ctx, t, us, numbered(topic, 0, 100)...)
-			produce(ctx, t, eu, numbered(topic, 100, 200)...)
-			gather(ctx, t, handled, 200)
-			next := join(t, "eu", topic, []string{topic, "us." + topic}, handled, options...)
+			produce(ctx, t, us, numberedRecords(topic, 0, 100)...)
+			produce(ctx, t, eu, numberedRecords(topic, 100, 200)...)
+			collectHandled(ctx, t, handled, 200)
+			standby := join(t, "eu", topic, []string{topic, "us." + topic}, handled, options...)
 			active.leave(t)
-			produce(ctx, t, us, numbered(topic, 200, 250)...)
-			produce(ctx, t, eu, numbered(topic, 250, 300)...)
-			if found := gather(ctx, t, handled, 100); !slices.Equal(found, values(numbered(topic, 200, 300))) {
+			produce(ctx, t, us, numberedRecords(topic, 200, 250)...)
+			produce(ctx, t, eu, numberedRecords(topic, 250, 300)...)
+			if found := collectHandled(ctx, t, handled, 100); !slices.Equal(found, values(numberedRecords(topic, 200, 300))) {
 				t.Errorf("eu has handled %s", strings.Join(found, " "))
 			}
-			if has := len(next.partitions("us." + topic)); has != 4 {
-				t.Errorf("it has %d partitions of us", has)
+			if count := len(standby.partitions("us." + topic)); count != 4 {
+				t.Errorf("it has %d partitions of us", count)
 			}
-			next.leave(t)
+			standby.leave(t)
 			if len(handled) > 0 {
 				t.Errorf("%d events came again", len(handled))
 			}

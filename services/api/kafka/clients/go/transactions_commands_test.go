@@ -12,57 +12,58 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// While a transaction is open, Meridian's commands give what is before it, and say what they wait for.
+// While a transaction is open, the CLI returns the events before it, and reports that it is waiting for the transaction.
 func TestTransactionAndCommands(t *testing.T) {
 	t.Parallel()
-	ctx := limited(t)
+	ctx := testContext(t)
 	manual := kgo.RecordPartitioner(kgo.ManualPartitioner())
-	client, producer := connect(t, "us", manual), transactional(t, manual)
-	topic := create(ctx, t, client)
-	// All in partition 0: two events of each key, 5 aborted ones at offset 20, their end at 25, 5 open ones at 26, and one behind these.
-	produce(ctx, t, client, numbered(topic, 0, 20)...)
-	begin(ctx, t, producer, numbered(topic, 20, 25))
-	end(ctx, t, producer, kgo.TryAbort)
-	begin(ctx, t, producer, numbered(topic, 30, 35))
-	produce(ctx, t, client, numbered(topic, 40, 41)...)
+	client, producer := connect(t, "us", manual), transactionalProducer(t, manual)
+	topic := createTopic(ctx, t, client)
+	// Partition 0 gets two events for each key, 5 aborted events at offset 20, their marker at 25, 5 uncommitted events at 26, and one more
+	// event.
+	produce(ctx, t, client, numberedRecords(topic, 0, 20)...)
+	beginTransaction(ctx, t, producer, numberedRecords(topic, 20, 25))
+	endTransaction(ctx, t, producer, kgo.TryAbort)
+	beginTransaction(ctx, t, producer, numberedRecords(topic, 30, 35))
+	produce(ctx, t, client, numberedRecords(topic, 40, 41)...)
 
 	meridian(t, "queue", "create", topic, "jobs", "--region", "us")
-	for offset, wanted := range map[string]string{
+	for offset, expected := range map[string]string{
 		"19": "waiting for a worker", "22": "was aborted", "25": "transaction marker", "27": "open transaction", "31": "open transaction",
 	} {
-		// The queue's node may be a moment behind.
-		until(ctx, t, "queue why says of offset "+offset+": "+wanted, func() bool {
-			said, _ := exec.CommandContext(ctx, os.Getenv("MERIDIAN_BIN"), "queue", "why", topic, "jobs", "0/us/"+offset, "--region", "us").Output()
-			return strings.Contains(string(said), wanted)
+		// The queue's node may lag briefly.
+		waitUntil(ctx, t, "queue why says of offset "+offset+": "+expected, func() bool {
+			output, _ := exec.CommandContext(ctx, os.Getenv("MERIDIAN_BIN"), "queue", "why", topic, "jobs", "0/us/"+offset, "--region", "us").Output()
+			return strings.Contains(string(output), expected)
 		})
 	}
 
-	printed := func(text string, wanted []*kgo.Record) {
+	expectPrinted := func(text string, expected []*kgo.Record) {
 		t.Helper()
-		if found := slices.Sorted(strings.FieldsSeq(text)); !slices.Equal(found, values(wanted)) {
-			t.Errorf("meridian consume prints %v, and not %v", found, values(wanted))
+		if found := slices.Sorted(strings.FieldsSeq(text)); !slices.Equal(found, values(expected)) {
+			t.Errorf("meridian consume prints %v, and not %v", found, values(expected))
 		}
 	}
-	before := numbered(topic, 10, 20)
-	printed(meridian(t, "consume", topic, "--region", "us", "--latest-by-key", "--until-caught-up", "--timeout", "20s"), before)
+	before := numberedRecords(topic, 10, 20)
+	expectPrinted(meridian(t, "consume", topic, "--region", "us", "--latest-by-key", "--until-caught-up", "--timeout", "20s"), before)
 
 	var all bytes.Buffer
 	waiting := exec.CommandContext(ctx, os.Getenv("MERIDIAN_BIN"), "consume", topic, "--region", "us", "--latest-by-key", "--until-latest")
 	waiting.Stdout = &all
-	said, err := waiting.StderrPipe()
+	output, err := waiting.StderrPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := waiting.Start(); err != nil {
 		t.Fatal(err)
 	}
-	line, err := bufio.NewReader(said).ReadString('\n')
+	line, err := bufio.NewReader(output).ReadString('\n')
 	if !strings.Contains(line, "an open transaction in partition 0 from us (first offset 26)") {
 		t.Errorf("it says %q: %v", line, err)
 	}
-	end(ctx, t, producer, kgo.TryCommit)
+	endTransaction(ctx, t, producer, kgo.TryCommit)
 	if err := waiting.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	printed(all.String(), slices.Concat(before, numbered(topic, 30, 35), numbered(topic, 40, 41)))
+	expectPrinted(all.String(), slices.Concat(before, numberedRecords(topic, 30, 35), numberedRecords(topic, 40, 41)))
 }

@@ -12,58 +12,58 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// The node that coordinates a service's transactions and its group dies while one is open: each input is in the output once.
+// The coordinator of a service's transactions and group dies during a transaction. Each input must appear in the output exactly once.
 func TestNodeDiesInTransaction(t *testing.T) {
 	const count, partitions = 400, 4
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(t, "us", kgo.RecordPartitioner(kgo.ManualPartitioner()))
 	admin := kadm.NewClient(client)
-	topic := create(ctx, t, client)
+	topic := createTopic(ctx, t, client)
 	copies := topic + "-copies"
 	if _, err := admin.CreateTopic(ctx, partitions, -1, nil, copies); err != nil {
 		t.Fatal(err)
 	}
-	inputs := numbered(topic, 0, count)
+	inputs := numberedRecords(topic, 0, count)
 	for n, record := range inputs {
 		record.Partition = int32(n % partitions)
 	}
 	produce(ctx, t, client, inputs...)
 
 	node, group := sharedCoordinator(ctx, t, admin, topic)
-	killOnce := sync.OnceFunc(func() { kill(ctx, t, int(node)) })
+	killOnce := sync.OnceFunc(func() { killNode(ctx, t, int(node)) })
 	written := 0
-	service := copier{from: topic, to: copies, group: group, inputs: count, wrote: func(records int) {
+	service := copier{from: topic, to: copies, group: group, inputs: count, onWrite: func(records int) {
 		if written += records; written >= count/4 {
 			killOnce()
 		}
 	}}
-	// As a service is started again that has ended with an error.
-	until(ctx, t, "all is copied", func() bool {
+	// Restart the service after each error, as a supervisor would.
+	waitUntil(ctx, t, "all is copied", func() bool {
 		err := service.run(ctx, t, admin)
 		if err != nil {
 			t.Logf("the service begins anew: %v", err)
 		}
 		return err == nil
 	})
-	until(ctx, t, "the node is back", func() bool {
+	waitUntil(ctx, t, "the node is back", func() bool {
 		_, err := client.Broker(int(node)).Request(ctx, kmsg.NewPtrMetadataRequest())
 		return err == nil
 	})
 
-	// Behind all copies in each partition: one that is there twice would come in the place of these.
-	last := numbered(copies, count, count+partitions)
+	// Append a sentinel to each partition. A duplicate would be read in place of a sentinel.
+	last := numberedRecords(copies, count, count+partitions)
 	for n, record := range last {
 		record.Partition = int32(n)
 	}
 	produce(ctx, t, client, last...)
-	gets(ctx, t, reader(t, "us", copies, kgo.ReadCommitted()), numbered(copies, 0, count+partitions))
+	expectRecords(ctx, t, newConsumer(t, "us", copies, kgo.ReadCommitted()), numberedRecords(copies, 0, count+partitions))
 }
 
-// sharedCoordinator finds the node that coordinates a transactional id, and a group that it coordinates too.
+// sharedCoordinator returns the coordinator of a transactional ID, and a group that has the same coordinator.
 func sharedCoordinator(ctx context.Context, t *testing.T, admin *kadm.Client, id string) (node int32, group string) {
 	t.Helper()
 	tried := 0
-	until(ctx, t, "a group has the coordinator of transactions", func() bool {
+	waitUntil(ctx, t, "a group has the coordinator of transactions", func() bool {
 		tried++
 		group = fmt.Sprint(id, "-", tried)
 		first, second := admin.FindTxnCoordinators(ctx, id)[id], admin.FindGroupCoordinators(ctx, group)[group]
@@ -73,17 +73,17 @@ func sharedCoordinator(ctx context.Context, t *testing.T, admin *kadm.Client, id
 	return node, group
 }
 
-// copier is a service that copies a topic in transactions. Its transactional id is that topic's name.
+// copier is a service that copies a topic in transactions. Its transactional ID is the source topic's name.
 type copier struct {
 	from, to, group string
 	inputs          int64
-	// It is called in each transaction, once its records are stored.
-	wrote func(records int)
+	// onWrite is called in each transaction, once its records are stored.
+	onWrite func(records int)
 }
 
-// run copies until the group is behind all inputs, or until the client cannot go on.
+// run copies records until the group has committed all inputs, or the client fails.
 func (c copier) run(ctx context.Context, t *testing.T, admin *kadm.Client) error {
-	session, err := kgo.NewGroupTransactSession(settings(t, "us",
+	session, err := kgo.NewGroupTransactSession(clientOptions(t, "us",
 		kgo.TransactionalID(c.from), kgo.ConsumerGroup(c.group), kgo.ConsumeTopics(c.from), kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
 		kgo.HeartbeatInterval(200*time.Millisecond), kgo.SessionTimeout(6*time.Second), kgo.FetchMaxWait(200*time.Millisecond),
 		kgo.RetryBackoffFn(func(int) time.Duration { return 250 * time.Millisecond }),
@@ -92,14 +92,14 @@ func (c copier) run(ctx context.Context, t *testing.T, admin *kadm.Client) error
 		t.Fatal(err)
 	}
 	defer session.Close()
-	// This aborts what the run before has left open. The group's positions would wait for that, and nothing would come.
+	// Initialising the producer aborts the previous run's open transaction, which would otherwise block the group's offset fetch.
 	if _, _, err := session.Client().ProducerID(ctx); err != nil {
 		return err
 	}
 	for ctx.Err() == nil {
-		moment, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
-		// Among its errors is that the member was lost. It joins anew by itself.
-		records := session.PollRecords(moment, 40).Records()
+		pollCtx, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+		// Poll errors are ignored: a member that was removed from the group rejoins by itself.
+		records := session.PollRecords(pollCtx, 40).Records()
 		cancel()
 		if len(records) == 0 {
 			if c.isDone(ctx, admin) {
@@ -123,8 +123,8 @@ func (c copier) transact(ctx context.Context, session *kgo.GroupTransactSession,
 	if err := session.ProduceSync(ctx, copies...).FirstErr(); err != nil {
 		return err
 	}
-	c.wrote(len(copies))
-	// After UNKNOWN_MEMBER_ID the session aborts without an error, and these inputs come again.
+	c.onWrite(len(copies))
+	// After UNKNOWN_MEMBER_ID the session aborts without an error, and these inputs are redelivered.
 	_, err := session.End(ctx, kgo.TryCommit)
 	return err
 }

@@ -1,3 +1,5 @@
+// The fake load balancer: a TCP proxy with health checks.
+
 package main
 
 import (
@@ -12,8 +14,8 @@ import (
 	"time"
 )
 
-// isWell asks as Octavia's health monitor does: by HTTP/1.0, without a host's name, and trusting any certificate.
-func isWell(scheme, address, path string) bool {
+// isHealthy probes a member like Octavia's health monitor: with HTTP/1.0, without a Host header, and trusting any certificate.
+func isHealthy(scheme, address, path string) bool {
 	dialer := &net.Dialer{Timeout: 3 * time.Second}
 	var socket net.Conn
 	var err error
@@ -26,15 +28,15 @@ func isWell(scheme, address, path string) bool {
 		return false
 	}
 	defer socket.Close()
-	_ = socket.SetDeadline(time.Now().Add(dialer.Timeout)) // Without it, it only takes longer.
+	_ = socket.SetDeadline(time.Now().Add(dialer.Timeout)) // On failure, the probe only takes longer.
 	if _, err := fmt.Fprintf(socket, "GET %s HTTP/1.0\r\n\r\n", path); err != nil {
 		return false
 	}
-	answer, err := http.ReadResponse(bufio.NewReader(socket), nil)
-	return err == nil && answer.StatusCode == http.StatusOK
+	response, err := http.ReadResponse(bufio.NewReader(socket), nil)
+	return err == nil && response.StatusCode == http.StatusOK
 }
 
-// listen passes connections to a load balancer on, each to a member that is well.
+// listen accepts a load balancer's connections, and proxies each to a healthy member.
 func (c *cloud) listen(listener, address string, port any) error {
 	socket, err := net.Listen("tcp", fmt.Sprintf("%s:%v", address, port))
 	if err != nil {
@@ -47,22 +49,22 @@ func (c *cloud) listen(listener, address string, port any) error {
 			if err != nil {
 				return
 			}
-			go c.pass(listener, client)
+			go c.proxy(listener, client)
 		}
 	}()
 	return nil
 }
 
-func (c *cloud) unlisten(listener string) {
+func (c *cloud) closeListener(listener string) {
 	_ = c.sockets[listener].Close()
 	delete(c.sockets, listener)
 }
 
-// pass brings a client to the first member that is well.
-func (c *cloud) pass(listener string, client net.Conn) {
+// proxy connects a client to the first healthy member.
+func (c *cloud) proxy(listener string, client net.Conn) {
 	defer client.Close()
 	for _, target := range c.targets(listener) {
-		if !isWell(target.scheme, target.health, target.path) {
+		if !isHealthy(target.scheme, target.health, target.path) {
 			continue
 		}
 		member, err := net.Dial("tcp", target.address)
@@ -71,7 +73,7 @@ func (c *cloud) pass(listener string, client net.Conn) {
 		}
 		defer member.Close()
 		go func() {
-			_, _ = io.Copy(member, client) // Either end may go at any time.
+			_, _ = io.Copy(member, client) // Either side may close at any time.
 			member.Close()
 		}()
 		_, _ = io.Copy(client, member)
@@ -80,7 +82,7 @@ func (c *cloud) pass(listener string, client net.Conn) {
 	log.Printf("no member of listener %s is well", listener)
 }
 
-// A target is a member's address, and where and how it is asked whether it is well.
+// A target is a pool member's address, with the scheme, address and path of its health check.
 type target struct{ address, scheme, health, path string }
 
 func (c *cloud) targets(listener string) []target {
@@ -88,9 +90,9 @@ func (c *cloud) targets(listener string) []target {
 	defer c.Unlock()
 	var targets []target
 	for _, pool := range c.find("pools", url.Values{"listener_id": {listener}}) {
-		of := url.Values{"pool_id": {pool.text("id")}}
-		for _, monitor := range c.find("healthmonitors", of) {
-			for _, member := range c.find("members", of) {
+		byPool := url.Values{"pool_id": {pool.text("id")}}
+		for _, monitor := range c.find("healthmonitors", byPool) {
+			for _, member := range c.find("members", byPool) {
 				targets = append(targets, target{
 					address: fmt.Sprintf("%s:%v", member["address"], member["protocol_port"]),
 					scheme:  monitor.text("type"),

@@ -1,3 +1,5 @@
+// Routes the fake OpenStack API's HTTP requests.
+
 package main
 
 import (
@@ -13,7 +15,7 @@ import (
 
 const project = "5f1c0b3e9f0a4d7c8f6e2b1a0d9c8b7a"
 
-// The name under which one resource of a kind is sent and answered. Glance and Designate use none.
+// singular maps a collection to the JSON key that wraps one resource in requests and responses. Glance and Designate use no wrapper.
 var singular = map[string]string{
 	"networks": "network", "subnets": "subnet", "routers": "router", "ports": "port", "floatingips": "floatingip",
 	"security-groups": "security_group", "security-group-rules": "security_group_rule",
@@ -27,24 +29,24 @@ type cloud struct {
 	url      string
 	machines map[string]*machine     // by the server's id
 	sockets  map[string]net.Listener // by the listener's id
-	folder   string
+	dir      string
 	meridian string
 }
 
-// A refusal is an answer with its HTTP status.
-type refusal struct {
+// An apiError is an error response with its HTTP status.
+type apiError struct {
 	status int
 	reason string
 }
 
-func (r refusal) Error() string { return r.reason }
+func (r apiError) Error() string { return r.reason }
 
-func refuse(status int, format string, values ...any) error {
-	return refusal{status, fmt.Sprintf(format, values...)}
+func newAPIError(status int, format string, values ...any) error {
+	return apiError{status, fmt.Sprintf(format, values...)}
 }
 
-// furnish adds what is there before anybody uses the cloud.
-func (c *cloud) furnish() {
+// seed adds the resources that the module expects to exist already.
+func (c *cloud) seed() {
 	c.add("networks", object{"name": "public", "status": "ACTIVE", "router:external": true})
 	c.add("floatingips", object{"floating_ip_address": "203.0.113.10"})
 	c.add("flavors", object{"name": "m1.large"})
@@ -63,46 +65,46 @@ func (c *cloud) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	// Service, version, and then kinds and ids by turns.
+	// The path has the service, the version, and then alternating kinds and IDs.
 	path := strings.Split(strings.Trim(strings.Replace(r.URL.Path, "/lbaas/", "/", 1), "/"), "/")
 	if len(path) < 3 {
 		http.NotFound(w, r)
 		return
 	}
-	status, answer, err := c.answer(r.Method, path[0], path[2:], r.URL.Query(), body)
+	status, response, err := c.handle(r.Method, path[0], path[2:], r.URL.Query(), body)
 	if err != nil {
-		status, answer = http.StatusInternalServerError, object{"message": err.Error()}
-		if refused, ok := err.(refusal); ok {
-			status = refused.status
+		status, response = http.StatusInternalServerError, object{"message": err.Error()}
+		if apiErr, ok := err.(apiError); ok {
+			status = apiErr.status
 		}
 	}
 	if r.Method != http.MethodGet || status >= http.StatusInternalServerError {
-		log.Printf("%s %s: %d %v", r.Method, r.URL.Path, status, answer["message"])
+		log.Printf("%s %s: %d %v", r.Method, r.URL.Path, status, response["message"])
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("X-Subject-Token", "a-token")
 	w.WriteHeader(status)
 	if status != http.StatusNoContent {
-		_ = json.NewEncoder(w).Encode(answer) // Whoever is gone needs no answer.
+		_ = json.NewEncoder(w).Encode(response) // An error means that the client has disconnected.
 	}
 }
 
-func (c *cloud) answer(method, service string, path []string, query url.Values, body object) (int, object, error) {
+func (c *cloud) handle(method, service string, path []string, query url.Values, body object) (int, object, error) {
 	if service == "identity" {
 		return http.StatusCreated, c.token(), nil
 	}
 	kind, id, parent := path[0], "", object(nil)
-	// A pool's members and a zone's records are kinds of their own.
+	// A pool's members and a zone's records are stored as separate kinds.
 	if len(path) > 2 && (path[2] == "members" || path[2] == "recordsets") {
 		parent, kind, path = c.store[kind][path[1]], path[2], path[2:]
 	}
 	if len(path) > 1 && path[1] != "detail" {
 		if id = path[1]; c.store[kind][id] == nil {
-			return 0, nil, refuse(http.StatusNotFound, "no %s with the id %s", kind, id)
+			return 0, nil, newAPIError(http.StatusNotFound, "no %s with the id %s", kind, id)
 		}
 	}
 	if len(path) > 2 {
-		return c.act(c.store[kind][id], path[2], body)
+		return c.runAction(c.store[kind][id], path[2], body)
 	}
 
 	name := singular[kind]
@@ -124,7 +126,7 @@ func (c *cloud) answer(method, service string, path []string, query url.Values, 
 			body = sent
 		}
 		if body == nil {
-			return 0, nil, refuse(http.StatusBadRequest, "a %s was expected", name)
+			return 0, nil, newAPIError(http.StatusBadRequest, "a %s was expected", name)
 		}
 		created, err := c.create(kind, body, parent)
 		if err != nil {
@@ -140,7 +142,7 @@ func (c *cloud) answer(method, service string, path []string, query url.Values, 
 	case http.MethodDelete:
 		return http.StatusAccepted, nil, c.remove(kind, id)
 	}
-	return 0, nil, refuse(http.StatusMethodNotAllowed, "%s is not expected", method)
+	return 0, nil, newAPIError(http.StatusMethodNotAllowed, "%s is not expected", method)
 }
 
 func (c *cloud) token() object {

@@ -1,3 +1,5 @@
+// Runs each fake server as a Meridian node process.
+
 package main
 
 import (
@@ -16,16 +18,16 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// A machine is what runs as a server.
+// A machine is the node process that stands in for a server.
 type machine struct {
 	command *exec.Cmd
-	ended   chan struct{}
+	exited  chan struct{}
 }
 
-// A line of machine.env.
+// assignment matches a line of machine.env.
 var assignment = regexp.MustCompile(`(?m)^(\w+)='(.*)'$`)
 
-// The part of a cloud-init document that says what the node is.
+// userData is the part of a cloud-init document that configures the node.
 type userData struct {
 	Files []struct {
 		Path    string `yaml:"path"`
@@ -33,7 +35,7 @@ type userData struct {
 	} `yaml:"write_files"`
 }
 
-// start makes the machine of a new server.
+// start boots the machine of a new server.
 func (c *cloud) start(server object) error {
 	id := server.text("id")
 	port := c.store["ports"][server.objects("networks")[0].text("port")]
@@ -47,13 +49,13 @@ func (c *cloud) start(server object) error {
 	}
 	for _, other := range c.store["servers"] {
 		if volume == "" || strings.Contains(fmt.Sprint(other["block_device_mapping_v2"]), volume) {
-			return refuse(http.StatusBadRequest, "the server needs a volume that no other one has")
+			return newAPIError(http.StatusBadRequest, "the server needs a volume that no other one has")
 		}
 	}
 
 	booted, err := c.boot(id, server.text("user_data"), address, volume)
 	if err != nil {
-		return refuse(http.StatusBadRequest, "the machine does not start: %v", err)
+		return newAPIError(http.StatusBadRequest, "the machine does not start: %v", err)
 	}
 	c.machines[id] = booted
 	server["addresses"] = object{network.text("name"): []object{{"addr": address, "version": 4, "OS-EXT-IPS:type": "fixed"}}}
@@ -65,7 +67,7 @@ func (c *cloud) start(server object) error {
 	return nil
 }
 
-// boot does what modules/region/machine.sh does on a server, without the package, a file system and systemd.
+// boot imitates modules/region/machine.sh, without the package, the file system and systemd.
 func (c *cloud) boot(id, encoded, address, volume string) (*machine, error) {
 	text, err := base64.StdEncoding.DecodeString(encoded)
 	if err != nil {
@@ -75,7 +77,7 @@ func (c *cloud) boot(id, encoded, address, volume string) (*machine, error) {
 	if err := yaml.Unmarshal(text, &document); err != nil {
 		return nil, err
 	}
-	root, data := filepath.Join(c.folder, "server-"+id), filepath.Join(c.folder, "volume-"+volume)
+	root, data := filepath.Join(c.dir, "server-"+id), filepath.Join(c.dir, "volume-"+volume)
 	settings := map[string]string{}
 	for _, file := range document.Files {
 		if file.Path == "/etc/meridian/machine.env" {
@@ -98,8 +100,8 @@ func (c *cloud) boot(id, encoded, address, volume string) (*machine, error) {
 
 	configuration := filepath.Join(root, "etc/meridian/node.toml")
 	if _, err := os.Stat(data); os.IsNotExist(err) {
-		if said, err := exec.Command(c.meridian, "format", "--config", configuration).CombinedOutput(); err != nil {
-			return nil, fmt.Errorf("%w: %s", err, said)
+		if combined, err := exec.Command(c.meridian, "format", "--config", configuration).CombinedOutput(); err != nil {
+			return nil, fmt.Errorf("%w: %s", err, combined)
 		}
 	}
 	output, err := os.Create(filepath.Join(root, "log"))
@@ -112,48 +114,48 @@ func (c *cloud) boot(id, encoded, address, volume string) (*machine, error) {
 	if err := command.Start(); err != nil {
 		return nil, err
 	}
-	ended := make(chan struct{})
+	exited := make(chan struct{})
 	go func() {
-		_ = command.Wait() // How a node ended is in its log.
-		close(ended)
+		_ = command.Wait() // The node logs why it exited.
+		close(exited)
 	}()
 	if settings["ADMISSION"] == "key" {
-		go c.admit(root, settings["REPLACES"], ended)
+		go c.admit(root, settings["REPLACES"], exited)
 	}
-	return &machine{command, ended}, nil
+	return &machine{command, exited}, nil
 }
 
-// admit asks the cluster to let a node in that comes later, until it does or the node has ended.
-func (c *cloud) admit(root, replaces string, ended <-chan struct{}) {
-	folder := filepath.Join(root, "etc/meridian")
-	ask := []string{"node", "add", "--config", folder + "/node.toml", "--tls-ca", folder + "/tls/ca.crt", "--api-key-file", folder + "/operator.key"}
+// admit runs `meridian node add` for a joining node, until it succeeds or the node exits.
+func (c *cloud) admit(root, replaces string, exited <-chan struct{}) {
+	dir := filepath.Join(root, "etc/meridian")
+	args := []string{"node", "add", "--config", dir + "/node.toml", "--tls-ca", dir + "/tls/ca.crt", "--api-key-file", dir + "/operator.key"}
 	if replaces != "" {
-		ask = append(ask, "--replaces", replaces)
+		args = append(args, "--replaces", replaces)
 	}
 	for {
-		command := exec.Command(c.meridian, ask...)
+		command := exec.Command(c.meridian, args...)
 		command.Env = []string{"HOME=" + root}
-		said, err := command.CombinedOutput()
-		log.Printf("node add: %v %s", err, said)
+		combined, err := command.CombinedOutput()
+		log.Printf("node add: %v %s", err, combined)
 		if err == nil {
 			return
 		}
 		select {
-		case <-ended:
+		case <-exited:
 			return
 		case <-time.After(time.Second):
 		}
 	}
 }
 
-// stop ends a server's machine in order, and returns once it has ended. Others are served meanwhile.
+// stop shuts a server's machine down gracefully, and waits for it to exit. It releases the lock while waiting.
 func (c *cloud) stop(server string) {
 	running := c.machines[server]
 	if running == nil {
 		return
 	}
-	_ = running.command.Process.Signal(syscall.SIGTERM) // It may have ended.
+	_ = running.command.Process.Signal(syscall.SIGTERM) // The process may have exited already.
 	c.Unlock()
-	<-running.ended
+	<-running.exited
 	c.Lock()
 }

@@ -1,8 +1,9 @@
-// A stand-in for OpenStack, as far as the module asks for it: `cloud ADDRESS FOLDER MERIDIAN` answers on ADDRESS, with Keystone, Nova, Cinder,
-// Glance, Neutron, Octavia and Designate below /identity, /compute, /volume, /image, /network, /load-balancer and /dns.
+// Command cloud fakes the parts of OpenStack that the module uses. `cloud ADDRESS FOLDER MERIDIAN` listens on ADDRESS, and serves
+// Keystone, Nova, Cinder, Glance, Neutron, Octavia and Designate under /identity, /compute, /volume, /image, /network, /load-balancer and
+// /dns.
 //
-// Servers are processes of the binary MERIDIAN: each is the node that its user data describes, on its port's address, with the data of its volume.
-// The load balancer passes connections on. All of its addresses have to be this machine's.
+// Each server is a process of the binary MERIDIAN. It runs the node that its user data describes, on its port's address, with its
+// volume's data. The load balancer proxies connections. All addresses must be local to this machine.
 package main
 
 import (
@@ -22,9 +23,9 @@ func main() {
 		store:    newStore(),
 		machines: map[string]*machine{},
 		sockets:  map[string]net.Listener{},
-		folder:   os.Args[2],
+		dir:      os.Args[2],
 		meridian: os.Args[3],
 	}
-	cloud.furnish()
+	cloud.seed()
 	log.Fatal(http.ListenAndServe(os.Args[1], cloud))
 }

@@ -1,3 +1,5 @@
+// Creates, updates and deletes the fake OpenStack resources.
+
 package main
 
 import (
@@ -5,7 +7,7 @@ import (
 	"net/url"
 )
 
-// create makes a resource of what was sent: with the attributes that OpenStack adds, and with what follows from it.
+// create stores a new resource with the attributes that OpenStack adds, and starts its machine, port or listener.
 func (c *cloud) create(kind string, o, parent object) (object, error) {
 	o["id"] = newID()
 	o["project_id"], o["tenant_id"] = project, project
@@ -14,8 +16,8 @@ func (c *cloud) create(kind string, o, parent object) (object, error) {
 	case "ports":
 		o["mac_address"] = "fa:16:3e:00:00:01"
 		for _, fixed := range o.objects("fixed_ips") {
-			if user := c.holder(fixed.text("ip_address")); user != "" {
-				return nil, refuse(http.StatusConflict, "IP address %s already allocated to port %s", fixed.text("ip_address"), user)
+			if user := c.portWithAddress(fixed.text("ip_address")); user != "" {
+				return nil, newAPIError(http.StatusConflict, "IP address %s already allocated to port %s", fixed.text("ip_address"), user)
 			}
 		}
 	case "volumes":
@@ -55,8 +57,8 @@ func (c *cloud) create(kind string, o, parent object) (object, error) {
 	return c.add(kind, o), nil
 }
 
-// holder returns the port that has an address.
-func (c *cloud) holder(address string) string {
+// portWithAddress returns the ID of the port that has an IP address, or "" if there is none.
+func (c *cloud) portWithAddress(address string) string {
 	for id, port := range c.store["ports"] {
 		for _, fixed := range port.objects("fixed_ips") {
 			if fixed.text("ip_address") == address {
@@ -69,9 +71,9 @@ func (c *cloud) holder(address string) string {
 
 func (c *cloud) update(kind string, o, sent object) error {
 	if port := c.store["ports"][sent.text("port_id")]; kind == "floatingips" && port != nil {
-		inside := url.Values{"network_id": {port.text("network_id")}, "device_owner": {"network:router_interface"}}
-		if len(c.find("ports", inside)) == 0 {
-			return refuse(http.StatusNotFound, "no router leads from the external network to port %s", port["id"])
+		routerPorts := url.Values{"network_id": {port.text("network_id")}, "device_owner": {"network:router_interface"}}
+		if len(c.find("ports", routerPorts)) == 0 {
+			return newAPIError(http.StatusNotFound, "no router leads from the external network to port %s", port["id"])
 		}
 	}
 	for key, value := range sent {
@@ -94,23 +96,23 @@ func (c *cloud) remove(kind, id string) error {
 			return err
 		}
 	}
-	if user := c.user(id); user != "" {
-		return refuse(http.StatusConflict, "%s/%s is in use by %s", kind, id, user)
+	if user := c.referrer(id); user != "" {
+		return newAPIError(http.StatusConflict, "%s/%s is in use by %s", kind, id, user)
 	}
 	if kind == "listeners" {
-		c.unlisten(id)
+		c.closeListener(id)
 	}
 	delete(c.store[kind], id)
 	return nil
 }
 
-// act does what is asked of one resource.
-func (c *cloud) act(o object, action string, body object) (int, object, error) {
-	answer := object{"id": o["id"], "subnet_id": body["subnet_id"]}
+// runAction performs an action on one resource.
+func (c *cloud) runAction(o object, action string, body object) (int, object, error) {
+	response := object{"id": o["id"], "subnet_id": body["subnet_id"]}
 	switch action {
-	case "action": // of a server: to stop it
+	case "action": // only os-stop, on a server
 		if _, stop := body["os-stop"]; !stop {
-			return 0, nil, refuse(http.StatusBadRequest, "only os-stop is expected")
+			return 0, nil, newAPIError(http.StatusBadRequest, "only os-stop is expected")
 		}
 		c.stop(o.text("id"))
 		o["status"] = "SHUTOFF"
@@ -124,14 +126,14 @@ func (c *cloud) act(o object, action string, body object) (int, object, error) {
 		if err != nil {
 			return 0, nil, err
 		}
-		answer["port_id"] = port["id"]
-		return http.StatusOK, answer, nil
+		response["port_id"] = port["id"]
+		return http.StatusOK, response, nil
 	case "remove_router_interface":
 		for id, port := range c.store["ports"] {
 			if port["device_id"] == o["id"] && port.objects("fixed_ips")[0]["subnet_id"] == body["subnet_id"] {
-				return http.StatusOK, answer, c.remove("ports", id)
+				return http.StatusOK, response, c.remove("ports", id)
 			}
 		}
 	}
-	return 0, nil, refuse(http.StatusNotFound, "there is no %s", action)
+	return 0, nil, newAPIError(http.StatusNotFound, "there is no %s", action)
 }

@@ -1,3 +1,5 @@
+// In-memory storage for the fake OpenStack resources.
+
 package main
 
 import (
@@ -10,7 +12,7 @@ import (
 	"strings"
 )
 
-// An object is a resource as the API shows it.
+// An object is a resource in the API's JSON form.
 type object map[string]any
 
 func (o object) text(key string) string {
@@ -18,7 +20,7 @@ func (o object) text(key string) string {
 	return text
 }
 
-// objects returns the list of objects under a key, as JSON brought it or this program wrote it.
+// objects returns the list of objects under a key, whether it was decoded from JSON or built by this program.
 func (o object) objects(key string) []object {
 	var list []object
 	switch values := o[key].(type) {
@@ -50,7 +52,7 @@ func (s store) add(kind string, o object) object {
 	return o
 }
 
-// find returns the resources of which each attribute that the query names, if they have it, has this value.
+// find returns the resources that match the query. A parameter is ignored for resources that lack that attribute.
 func (s store) find(kind string, query url.Values) []object {
 	found := []object{}
 	for _, id := range slices.Sorted(maps.Keys(s[kind])) {
@@ -65,8 +67,8 @@ func (s store) find(kind string, query url.Values) []object {
 	return found
 }
 
-// user returns what refers to a resource, if anything does: OpenStack deletes nothing that is in use.
-func (s store) user(id string) string {
+// referrer returns a resource that refers to the given ID, or "" if there is none. OpenStack refuses to delete a resource that is in use.
+func (s store) referrer(id string) string {
 	for kind, all := range s {
 		for other, o := range all {
 			if text, err := json.Marshal(o); other != id && (err != nil || strings.Contains(string(text), id)) {
@@ -79,7 +81,7 @@ func (s store) user(id string) string {
 
 func newID() string {
 	random := make([]byte, 16)
-	_, _ = rand.Read(random) // It never fails.
+	_, _ = rand.Read(random) // Read never fails.
 	random[6], random[8] = random[6]&0x0f|0x40, random[8]&0x3f|0x80
 	return fmt.Sprintf("%x-%x-%x-%x-%x", random[:4], random[4:6], random[6:8], random[8:10], random[10:])
 }

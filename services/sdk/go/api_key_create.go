@@ -1,3 +1,5 @@
+// Retries CreateApiKey safely, by revoking the keys whose responses were lost.
+
 package meridian
 
 import (
@@ -16,46 +18,46 @@ import (
 )
 
 const (
-	// How long it is tried to find lost keys.
-	findWithin = 20 * time.Second
-	// How far nodes' clocks may be apart from this one's.
-	clocksApart = time.Minute
+	// Time limit for finding and revoking keys whose secret was lost.
+	revokeTimeout = 20 * time.Second
+	// Assumed maximum difference between the nodes' clocks and the client's.
+	maxClockSkew = time.Minute
 )
 
-// createAPIKey makes one key, however often it is tried. All other calls may be sent again without harm, but this one makes a key each time
-// that it arrives, and the secret of one whose answer was lost nobody has. The audit stream tells which these are.
-func (c *Client) createAPIKey(ctx context.Context, request, answer any, options []grpc.CallOption) error {
+// createAPIKey leaves exactly one key, even if the call is retried. Unlike other calls, CreateApiKey is not idempotent: each attempt
+// creates a key, and a lost response loses its secret. Such keys are found in the audit stream and revoked.
+func (c *Client) createAPIKey(ctx context.Context, request, response any, options []grpc.CallOption) error {
 	const method = meridianv1.AccessService_CreateApiKey_FullMethodName
-	told, _ := metadata.FromOutgoingContext(ctx)
-	told = told.Copy()
-	// A caller's own name for it may be that of other calls too.
-	name := strings.Join(append(told.Get(requestIDKey), rand.Text()), "/")
-	told.Set(requestIDKey, name)
-	begun := time.Now()
+	outgoing, _ := metadata.FromOutgoingContext(ctx)
+	outgoing = outgoing.Copy()
+	// Append a random suffix, because the caller may use its request ID for other calls too.
+	name := strings.Join(append(outgoing.Get(requestIDKey), rand.Text()), "/")
+	outgoing.Set(requestIDKey, name)
+	startedAt := time.Now()
 
-	tries, err := c.send(metadata.NewOutgoingContext(ctx, told), method, request, answer, options)
+	tries, err := c.send(metadata.NewOutgoingContext(ctx, outgoing), method, request, response, options)
 	if err == nil && tries > 1 {
-		made, _ := answer.(*meridianv1.CreateApiKeyResponse)
-		c.revokeLost(ctx, name, made.GetKey().GetId(), begun)
+		created, _ := response.(*meridianv1.CreateApiKeyResponse)
+		c.revokeLost(ctx, name, created.GetKey().GetId(), startedAt)
 	}
 	var failed *Error
-	if errors.As(err, &failed) && c.ctx.Err() == nil && (failed.isOwn() || failed.isPassing() || failed.Reason == ReasonCatalogUnavailable) {
-		// The caller has waited long enough.
-		c.tasks.Go(func() { c.revokeLost(c.ctx, name, "", begun) })
-		more := *failed
-		more.Advice += " The API key may have been created without its secret being returned. If `meridian api-key list` shows a key that was never used, revoke it."
-		return &more
+	if errors.As(err, &failed) && c.ctx.Err() == nil && (failed.isLocal() || failed.isRetryable() || failed.Reason == ReasonCatalogUnavailable) {
+		// Clean up in the background, because the caller has already waited for the retries.
+		c.tasks.Go(func() { c.revokeLost(c.ctx, name, "", startedAt) })
+		annotated := *failed
+		annotated.Advice += " The API key may have been created without its secret being returned. If `meridian api-key list` shows a key that was never used, revoke it."
+		return &annotated
 	}
 	return err
 }
 
-// revokeLost revokes all keys that calls of this name made, but one.
-func (c *Client) revokeLost(ctx context.Context, name, kept string, since time.Time) {
-	ctx, cancel := context.WithTimeout(ctx, findWithin)
+// revokeLost revokes all keys created under this request ID, except keepID.
+func (c *Client) revokeLost(ctx context.Context, name, keepID string, since time.Time) {
+	ctx, cancel := context.WithTimeout(ctx, revokeTimeout)
 	defer cancel()
-	made, err := c.keysMadeBy(ctx, name, since.Add(-clocksApart))
-	for _, id := range made {
-		if id != kept && err == nil {
+	created, err := c.keysCreatedBy(ctx, name, since.Add(-maxClockSkew))
+	for _, id := range created {
+		if id != keepID && err == nil {
 			_, err = meridianv1.NewAccessServiceClient(c).RevokeApiKey(ctx, &meridianv1.RevokeApiKeyRequest{Id: id})
 		}
 	}
@@ -64,13 +66,13 @@ func (c *Client) revokeLost(ctx context.Context, name, kept string, since time.T
 	}
 }
 
-func (c *Client) keysMadeBy(ctx context.Context, name string, since time.Time) ([]string, error) {
+func (c *Client) keysCreatedBy(ctx context.Context, name string, since time.Time) ([]string, error) {
 	audit, err := c.NewConsumer("audit", ConsumerOptions{From: FromTime(since), UntilCaughtUp: true})
 	if err != nil {
 		return nil, err
 	}
 	audit.stream = &meridianv1.StreamRef{Tenant: "system", Stream: "audit"}
-	var made []string
+	var created []string
 	for event, err := range audit.Events(ctx) {
 		if err != nil {
 			return nil, err
@@ -82,8 +84,8 @@ func (c *Client) keysMadeBy(ctx context.Context, name string, since time.Time) (
 			} `json:"details"`
 		}
 		if json.Unmarshal(event.Value, &record) == nil && record.RequestID == name && record.Details.NewAPIKey != "" {
-			made = append(made, record.Details.NewAPIKey)
+			created = append(created, record.Details.NewAPIKey)
 		}
 	}
-	return made, nil
+	return created, nil
 }

@@ -1,3 +1,5 @@
+// Encodes and decodes batches in Kafka's RecordBatch v2 format.
+
 package meridian
 
 import (
@@ -9,68 +11,69 @@ import (
 	"time"
 )
 
-// Kafka's RecordBatch v2, as services/common/batch/src/layout.rs draws it: its head, what of that its length leaves out, and where its parts are.
+// Layout of Kafka's RecordBatch v2 (see services/common/batch/src/layout.rs): the header size, the size of the prefix that the length field
+// excludes, and the field offsets.
 const (
-	batchHead        = 61
-	beforeLength     = 12
-	lengthAt         = 8
-	magicAt          = 16
-	crcAt            = 17
-	attributesAt     = 21
-	firstTimestampAt = 27
-	producerAt       = 43
-	countAt          = 57
-	magic            = 2
+	batchHeaderBytes     = 61
+	batchPrefixBytes     = 12
+	lengthOffset         = 8
+	magicOffset          = 16
+	crcOffset            = 17
+	attributesOffset     = 21
+	firstTimestampOffset = 27
+	producerOffset       = 43
+	countOffset          = 57
+	magic                = 2
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// records are events on their way into a batch, encoded as they come.
-type records struct {
-	gathered []byte
-	count    int32
-	// Milliseconds since 1970: of the first event, and the latest.
+// batchBuilder encodes events into the records of a batch as they are added.
+type batchBuilder struct {
+	data  []byte
+	count int32
+	// Timestamp of the first event, and the highest timestamp, in Unix milliseconds.
 	first, latest int64
 }
 
-func (r *records) add(event *Event) {
-	at := event.Time.UnixMilli()
+func (r *batchBuilder) add(event *Event) {
+	timestamp := event.Time.UnixMilli()
 	if event.Time.IsZero() {
-		at = time.Now().UnixMilli()
+		timestamp = time.Now().UnixMilli()
 	}
 	if r.count == 0 {
-		r.first, r.latest = at, at
+		r.first, r.latest = timestamp, timestamp
 	}
-	r.latest = max(r.latest, at)
+	r.latest = max(r.latest, timestamp)
 
-	var room [3 * binary.MaxVarintLen64]byte
-	head := append(room[:0], 0)
-	head = binary.AppendVarint(head, at-r.first)
+	var scratch [3 * binary.MaxVarintLen64]byte
+	head := append(scratch[:0], 0)
+	head = binary.AppendVarint(head, timestamp-r.first)
 	head = binary.AppendVarint(head, int64(r.count))
-	length := len(head) + sizeOf(event.Key) + sizeOf(event.Value) + varintSize(len(event.Headers))
+	length := len(head) + encodedSize(event.Key) + encodedSize(event.Value) + varintSize(len(event.Headers))
 	for _, header := range event.Headers {
-		length += varintSize(len(header.Key)) + len(header.Key) + sizeOf(header.Value)
+		length += varintSize(len(header.Key)) + len(header.Key) + encodedSize(header.Value)
 	}
-	r.gathered = binary.AppendVarint(r.gathered, int64(length))
-	r.gathered = append(r.gathered, head...)
-	r.gathered = appendBytes(r.gathered, event.Key)
-	r.gathered = appendBytes(r.gathered, event.Value)
-	r.gathered = binary.AppendVarint(r.gathered, int64(len(event.Headers)))
+	r.data = binary.AppendVarint(r.data, int64(length))
+	r.data = append(r.data, head...)
+	r.data = appendBytes(r.data, event.Key)
+	r.data = appendBytes(r.data, event.Value)
+	r.data = binary.AppendVarint(r.data, int64(len(event.Headers)))
 	for _, header := range event.Headers {
-		r.gathered = binary.AppendVarint(r.gathered, int64(len(header.Key)))
-		r.gathered = append(r.gathered, header.Key...)
-		r.gathered = appendBytes(r.gathered, header.Value)
+		r.data = binary.AppendVarint(r.data, int64(len(header.Key)))
+		r.data = append(r.data, header.Key...)
+		r.data = appendBytes(r.data, header.Value)
 	}
 	r.count++
 }
 
 func varintSize(number int) int {
-	var room [binary.MaxVarintLen64]byte
-	return binary.PutVarint(room[:], int64(number))
+	var scratch [binary.MaxVarintLen64]byte
+	return binary.PutVarint(scratch[:], int64(number))
 }
 
-// sizeOf is what appendBytes appends. Nil is not the same as empty.
-func sizeOf(part []byte) int {
+// encodedSize returns the number of bytes that appendBytes appends. Nil and empty slices are encoded differently.
+func encodedSize(part []byte) int {
 	if part == nil {
 		return 1
 	}
@@ -84,7 +87,7 @@ func appendBytes(to, part []byte) []byte {
 	return append(binary.AppendVarint(to, int64(len(part))), part...)
 }
 
-// producer makes retries harmless.
+// producer holds the batch header fields with which a node deduplicates retries.
 type producer struct {
 	id       int64
 	epoch    int16
@@ -93,76 +96,78 @@ type producer struct {
 
 var noProducer = producer{id: -1, epoch: -1, sequence: -1}
 
-// batch makes a whole RecordBatch v2. Compression is left out where it saves next to nothing.
-func (r *records) batch(codec Codec, of producer, room *bytes.Buffer) ([]byte, error) {
-	content, err := codec.compress(r.gathered, room)
+// batch encodes a complete RecordBatch v2. It skips compression that saves less than 1/16 of the size.
+func (r *batchBuilder) batch(codec Codec, owner producer, scratch *bytes.Buffer) ([]byte, error) {
+	content, err := codec.compress(r.data, scratch)
 	if err != nil {
 		return nil, err
 	}
-	if len(content) > len(r.gathered)-len(r.gathered)/16 {
-		content, codec = r.gathered, Uncompressed
+	if len(content) > len(r.data)-len(r.data)/16 {
+		content, codec = r.data, Uncompressed
 	}
-	batch := make([]byte, 0, batchHead+len(content))
+	batch := make([]byte, 0, batchHeaderBytes+len(content))
 	batch = binary.BigEndian.AppendUint64(batch, 0)
-	batch = binary.BigEndian.AppendUint32(batch, uint32(batchHead-beforeLength+len(content)))
-	// No leader's epoch, and a checksum that comes last.
+	batch = binary.BigEndian.AppendUint32(batch, uint32(batchHeaderBytes-batchPrefixBytes+len(content)))
+	// Leader epoch (-1), magic byte, and a placeholder for the checksum.
 	batch = append(batch, 0xff, 0xff, 0xff, 0xff, magic, 0, 0, 0, 0)
-	batch = binary.BigEndian.AppendUint16(batch, uint16(codecNumbers[codec]))
+	batch = binary.BigEndian.AppendUint16(batch, uint16(codecIDs[codec]))
 	batch = binary.BigEndian.AppendUint32(batch, uint32(r.count-1))
 	batch = binary.BigEndian.AppendUint64(batch, uint64(r.first))
 	batch = binary.BigEndian.AppendUint64(batch, uint64(r.latest))
-	batch = binary.BigEndian.AppendUint64(batch, uint64(of.id))
-	batch = binary.BigEndian.AppendUint16(batch, uint16(of.epoch))
-	batch = binary.BigEndian.AppendUint32(batch, uint32(of.sequence))
+	batch = binary.BigEndian.AppendUint64(batch, uint64(owner.id))
+	batch = binary.BigEndian.AppendUint16(batch, uint16(owner.epoch))
+	batch = binary.BigEndian.AppendUint32(batch, uint32(owner.sequence))
 	batch = binary.BigEndian.AppendUint32(batch, uint32(r.count))
 	batch = append(batch, content...)
-	binary.BigEndian.PutUint32(batch[crcAt:], crc32.Checksum(batch[attributesAt:], castagnoli))
+	binary.BigEndian.PutUint32(batch[crcOffset:], crc32.Checksum(batch[attributesOffset:], castagnoli))
 	return batch, nil
 }
 
-// renumber makes a batch that is stored nowhere another producer's.
-func renumber(batch []byte, of producer) {
-	binary.BigEndian.PutUint64(batch[producerAt:], uint64(of.id))
-	binary.BigEndian.PutUint16(batch[producerAt+8:], uint16(of.epoch))
-	binary.BigEndian.PutUint32(batch[producerAt+10:], uint32(of.sequence))
-	binary.BigEndian.PutUint32(batch[crcAt:], crc32.Checksum(batch[attributesAt:], castagnoli))
+// setProducer rewrites the producer fields and checksum of an encoded batch. The batch must not have been stored yet.
+func setProducer(batch []byte, owner producer) {
+	binary.BigEndian.PutUint64(batch[producerOffset:], uint64(owner.id))
+	binary.BigEndian.PutUint16(batch[producerOffset+8:], uint16(owner.epoch))
+	binary.BigEndian.PutUint32(batch[producerOffset+10:], uint32(owner.sequence))
+	binary.BigEndian.PutUint32(batch[crcOffset:], crc32.Checksum(batch[attributesOffset:], castagnoli))
 }
 
-// reader gives the events of a batch one by one. They share its memory.
-type reader struct {
+// batchReader iterates over the events of a batch. The events share the batch's memory.
+type batchReader struct {
 	rest  []byte
 	count int32
 	first int64
 	base  uint64
 }
 
-// events are those that are being gathered.
-func (r *records) events() reader { return reader{rest: r.gathered, count: r.count, first: r.first} }
+// events returns a reader over the events added so far.
+func (r *batchBuilder) events() batchReader {
+	return batchReader{rest: r.data, count: r.count, first: r.first}
+}
 
-func readBatch(batch []byte) (reader, error) {
-	if len(batch) < batchHead {
-		return reader{}, errCutShort
+func readBatch(batch []byte) (batchReader, error) {
+	if len(batch) < batchHeaderBytes {
+		return batchReader{}, errTruncated
 	}
-	if length := int(binary.BigEndian.Uint32(batch[lengthAt:])); batch[magicAt] != magic || length != len(batch)-beforeLength {
-		return reader{}, fmt.Errorf("invalid batch header: format %d, declared length %d bytes, actual length %d", batch[magicAt], length, len(batch)-beforeLength)
+	if length := int(binary.BigEndian.Uint32(batch[lengthOffset:])); batch[magicOffset] != magic || length != len(batch)-batchPrefixBytes {
+		return batchReader{}, fmt.Errorf("invalid batch header: format %d, declared length %d bytes, actual length %d", batch[magicOffset], length, len(batch)-batchPrefixBytes)
 	}
-	said, sum := binary.BigEndian.Uint32(batch[crcAt:]), crc32.Checksum(batch[attributesAt:], castagnoli)
-	if said != sum {
-		return reader{}, fmt.Errorf("checksum mismatch: stored %08x, computed %08x", said, sum)
+	stored, sum := binary.BigEndian.Uint32(batch[crcOffset:]), crc32.Checksum(batch[attributesOffset:], castagnoli)
+	if stored != sum {
+		return batchReader{}, fmt.Errorf("checksum mismatch: stored %08x, computed %08x", stored, sum)
 	}
-	content, err := decompress(int16(binary.BigEndian.Uint16(batch[attributesAt:])), batch[batchHead:])
-	return reader{
+	content, err := decompress(int16(binary.BigEndian.Uint16(batch[attributesOffset:])), batch[batchHeaderBytes:])
+	return batchReader{
 		rest:  content,
-		count: int32(binary.BigEndian.Uint32(batch[countAt:])),
-		first: int64(binary.BigEndian.Uint64(batch[firstTimestampAt:])),
+		count: int32(binary.BigEndian.Uint32(batch[countOffset:])),
+		first: int64(binary.BigEndian.Uint64(batch[firstTimestampOffset:])),
 		base:  binary.BigEndian.Uint64(batch),
 	}, err
 }
 
-var errCutShort = errors.New("the data is truncated or malformed")
+var errTruncated = errors.New("the data is truncated or malformed")
 
-// next gives the next event with its offset; none once all were given.
-func (r *reader) next() (event Event, offset uint64, ok bool, err error) {
+// next returns the next event and its offset. ok is false after the last event.
+func (r *batchReader) next() (event Event, offset uint64, ok bool, err error) {
 	if r.count <= 0 {
 		if len(r.rest) > 0 {
 			err = fmt.Errorf("%d unexpected bytes after the last event", len(r.rest))
@@ -170,17 +175,17 @@ func (r *reader) next() (event Event, offset uint64, ok bool, err error) {
 		return event, 0, false, err
 	}
 	r.count--
-	whole := fields{rest: r.rest}
-	record := fields{rest: whole.bytes()}
-	r.rest = whole.rest
-	// Attributes, which say nothing.
+	outer := fieldReader{rest: r.rest}
+	record := fieldReader{rest: outer.bytes()}
+	r.rest = outer.rest
+	// Skip the record's unused attributes byte.
 	record.take(1)
-	event.Time = time.UnixMilli(r.first + record.number())
-	offset = r.base + uint64(record.number())
+	event.Time = time.UnixMilli(r.first + record.varint())
+	offset = r.base + uint64(record.varint())
 	event.Key, event.Value = record.bytes(), record.bytes()
-	count := record.number()
+	count := record.varint()
 	if count < 0 || count > int64(len(record.rest)) {
-		return event, 0, false, errCutShort
+		return event, 0, false, errTruncated
 	}
 	if count > 0 {
 		event.Headers = make([]Header, count)
@@ -188,31 +193,31 @@ func (r *reader) next() (event Event, offset uint64, ok bool, err error) {
 	for i := range event.Headers {
 		event.Headers[i] = Header{Key: string(record.bytes()), Value: record.bytes()}
 	}
-	if whole.isBad || record.isBad || len(record.rest) > 0 {
-		return event, 0, false, errCutShort
+	if outer.isMalformed || record.isMalformed || len(record.rest) > 0 {
+		return event, 0, false, errTruncated
 	}
 	return event, offset, true, nil
 }
 
-// fields reads what a record is made of, and remembers whether that was there.
-type fields struct {
-	rest  []byte
-	isBad bool
+// fieldReader decodes the fields of a record, and sets isMalformed if one is truncated or invalid.
+type fieldReader struct {
+	rest        []byte
+	isMalformed bool
 }
 
-func (f *fields) number() int64 {
+func (f *fieldReader) varint() int64 {
 	number, size := binary.Varint(f.rest)
 	if size <= 0 {
-		f.isBad = true
+		f.isMalformed = true
 		return 0
 	}
 	f.rest = f.rest[size:]
 	return number
 }
 
-func (f *fields) take(count int64) []byte {
+func (f *fieldReader) take(count int64) []byte {
 	if count < 0 || count > int64(len(f.rest)) {
-		f.isBad = true
+		f.isMalformed = true
 		return nil
 	}
 	part := f.rest[:count:count]
@@ -220,9 +225,9 @@ func (f *fields) take(count int64) []byte {
 	return part
 }
 
-// bytes are nil where the record says so.
-func (f *fields) bytes() []byte {
-	length := f.number()
+// bytes reads a length-prefixed field. A length of -1 means nil.
+func (f *fieldReader) bytes() []byte {
+	length := f.varint()
 	if length == -1 {
 		return nil
 	}

@@ -11,52 +11,52 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// foundingKey is the metadata in which a node names its cluster and the time of its founding, as UUID/MILLISECONDS.
-const foundingKey = "meridian-founding"
+// bootstrapIDKey is the metadata key under which a node sends its cluster's UUID and bootstrap time, as UUID/MILLISECONDS.
+const bootstrapIDKey = "meridian-founding"
 
-// founding keeps a client with the founding of its cluster that answered first. Two foundings share a UUID only after a split brain,
+// bootstrapPin ties a client to the bootstrap of its cluster that responded first. Two bootstraps share a UUID only after a split brain,
 // and events that one acknowledges are missing in the other.
-type founding struct {
-	mu    sync.Mutex
-	known string
+type bootstrapPin struct {
+	mu sync.Mutex
+	id string
 }
 
-// attach names the founding in a request, so that a node of another one refuses it.
-func (f *founding) attach(ctx context.Context) context.Context {
+// attach adds the bootstrap ID to a request, so that a node of another bootstrap rejects it.
+func (f *bootstrapPin) attach(ctx context.Context) context.Context {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.known == "" {
+	if f.id == "" {
 		return ctx
 	}
-	return metadata.AppendToOutgoingContext(ctx, foundingKey, f.known)
+	return metadata.AppendToOutgoingContext(ctx, bootstrapIDKey, f.id)
 }
 
-// accept adopts the founding of a response, or rejects it: its request was sent before any founding was known.
-func (f *founding) accept(header metadata.MD) error {
-	values := header.Get(foundingKey)
+// accept adopts a response's bootstrap ID, or rejects a conflicting one. A conflict arises if the request was sent before any ID was known.
+func (f *bootstrapPin) accept(header metadata.MD) error {
+	values := header.Get(bootstrapIDKey)
 	if len(values) == 0 {
 		return nil
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if cluster, _, _ := strings.Cut(values[0], "/"); values[0] != f.known && strings.HasPrefix(f.known, cluster+"/") {
+	if cluster, _, _ := strings.Cut(values[0], "/"); values[0] != f.id && strings.HasPrefix(f.id, cluster+"/") {
 		return status.Error(codes.Unavailable, "split brain: the node belongs to a separately bootstrapped instance of the cluster")
 	}
-	f.known = values[0]
+	f.id = values[0]
 	return nil
 }
 
-func (f *founding) interceptCall(ctx context.Context, method string, request, answer any, connection *grpc.ClientConn,
+func (f *bootstrapPin) interceptCall(ctx context.Context, method string, request, response any, connection *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 	var header metadata.MD
-	err := invoke(f.attach(ctx), method, request, answer, connection, append([]grpc.CallOption{grpc.Header(&header)}, options...)...)
+	err := invoke(f.attach(ctx), method, request, response, connection, append([]grpc.CallOption{grpc.Header(&header)}, options...)...)
 	if rejected := f.accept(header); rejected != nil {
 		return rejected
 	}
 	return err
 }
 
-func (f *founding) interceptStream(ctx context.Context, about *grpc.StreamDesc, connection *grpc.ClientConn, method string,
+func (f *bootstrapPin) interceptStream(ctx context.Context, desc *grpc.StreamDesc, connection *grpc.ClientConn, method string,
 	open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
-	return open(f.attach(ctx), about, connection, method, options...)
+	return open(f.attach(ctx), desc, connection, method, options...)
 }

@@ -1,3 +1,5 @@
+// Connects to a cluster and performs gRPC calls with retries and failover.
+
 package meridian
 
 import (
@@ -23,42 +25,43 @@ import (
 )
 
 const (
-	// A batch and the message around it.
-	messageBytes = 9 << 20
-	// What may be under way on one connection; the defaults of HTTP/2 (64 KiB) would cap a WAN at a trickle.
-	window = 8 << 20
-	// How long one try of a call may take before another one is made, and how long it is tried again, unless set.
-	attemptTimeout = 30 * time.Second
-	defaultRetry   = 30 * time.Second
-	connectTimeout = 5 * time.Second
-	// HTTP/2 pings go only while a call is open: servers take one in five minutes. What was sent must be acknowledged within pongWithin.
-	pingEvery  = 330 * time.Second
-	pongWithin = 10 * time.Second
+	// Size limit of a gRPC message: the largest batch plus its envelope.
+	maxMessageBytes = 9 << 20
+	// HTTP/2 flow-control window of a connection. The default of 64 KiB would throttle a WAN link.
+	windowBytes = 8 << 20
+	// Timeout of one attempt, and the default time for which a call is retried.
+	attemptTimeout      = 30 * time.Second
+	defaultRetryTimeout = 30 * time.Second
+	connectTimeout      = 5 * time.Second
+	// HTTP/2 pings are sent only during a call, and servers accept one every five minutes. Sent data must be acknowledged within
+	// keepaliveTimeout.
+	keepaliveInterval = 330 * time.Second
+	keepaliveTimeout  = 10 * time.Second
 )
 
 // Client is a connection to a cluster. When a node is unreachable, the client fails over to another node, preferring the same region. It
 // implements [grpc.ClientConnInterface], so every generated gRPC client works with it and returns server errors as [*Error]. A Client is
 // safe for concurrent use.
 type Client struct {
-	nodes    *nodes
-	key      *apiKey
-	trust    *trust
-	leftOut  string
-	retryFor time.Duration
-	dial     []grpc.DialOption
-	isLazy   bool
-	founding founding
+	nodes          *nodes
+	key            *apiKey
+	tlsCredentials *tlsCredentials
+	unusedContext  string
+	retryTimeout   time.Duration
+	dialOptions    []grpc.DialOption
+	isLazy         bool
+	bootstrapPin   bootstrapPin
 
-	// Ends with Close.
+	// Cancelled by Close.
 	ctx   context.Context
 	close context.CancelFunc
 	tasks sync.WaitGroup
 
-	// Which of the addresses that are dialled in plain text want TLS.
-	speakTLS sync.Map
+	// Maps each address dialled in plaintext to whether it turned out to require TLS.
+	requiresTLS sync.Map
 
-	learning sync.Mutex
-	learned  time.Time
+	discoveryMu   sync.Mutex
+	lastDiscovery time.Time
 
 	tenantMu sync.Mutex
 	tenant   string
@@ -71,11 +74,11 @@ type Option func(*Client)
 
 // WithRetry sets how long a call is retried while no node can serve it. The default is 30 s. An earlier context deadline takes
 // precedence.
-func WithRetry(duration time.Duration) Option { return func(c *Client) { c.retryFor = duration } }
+func WithRetry(duration time.Duration) Option { return func(c *Client) { c.retryTimeout = duration } }
 
 // WithDialOptions adds gRPC dial options, such as a user agent, interceptors or a stats handler.
 func WithDialOptions(options ...grpc.DialOption) Option {
-	return func(c *Client) { c.dial = append(c.dial, options...) }
+	return func(c *Client) { c.dialOptions = append(c.dialOptions, options...) }
 }
 
 // Lazily makes [Connect] load the settings without contacting the cluster. The client connects on its first call.
@@ -84,24 +87,24 @@ func Lazily() Option { return func(c *Client) { c.isLazy = true } }
 // Connect loads the settings, connects to a reachable node and authenticates, so it fails early on a wrong address, certificate or API
 // key. It retries until the context ends or the [WithRetry] timeout expires.
 func Connect(ctx context.Context, settings Settings, options ...Option) (*Client, error) {
-	said, err := settings.resolve()
+	resolved, err := settings.resolve()
 	if err != nil {
 		return nil, err
 	}
-	client := &Client{nodes: newNodes(said.places), leftOut: said.leftOut, retryFor: defaultRetry, tenant: said.tenant}
-	if client.key, err = newAPIKey(said.credentials); err != nil {
+	client := &Client{nodes: newNodes(resolved.endpoints), unusedContext: resolved.unusedContext, retryTimeout: defaultRetryTimeout, tenant: resolved.tenant}
+	if client.key, err = newAPIKey(resolved.credentials); err != nil {
 		return nil, err
 	}
-	if client.trust, err = newTrust(said.credentials.credentialFiles); err != nil {
+	if client.tlsCredentials, err = newTLSCredentials(resolved.credentials.credentialFiles); err != nil {
 		return nil, err
 	}
 	for _, option := range options {
 		option(client)
 	}
-	client.warnOfPlainKey()
+	client.warnIfKeyUnencrypted()
 	client.ctx, client.close = context.WithCancel(context.Background())
 	if !client.isLazy {
-		if err := client.meet(ctx); err != nil {
+		if err := client.authenticate(ctx); err != nil {
 			_ = client.Close()
 			return nil, err
 		}
@@ -134,14 +137,14 @@ func (c *Client) Tenant(ctx context.Context) (string, error) {
 	if c.tenant != "" {
 		return c.tenant, nil
 	}
-	who, err := meridianv1.NewAccessServiceClient(c).WhoAmI(ctx, &meridianv1.WhoAmIRequest{})
+	identity, err := meridianv1.NewAccessServiceClient(c).WhoAmI(ctx, &meridianv1.WhoAmIRequest{})
 	if err != nil {
 		return "", err
 	}
-	if who.GetTenant() == "" {
-		return "", severalTenants(who)
+	if identity.GetTenant() == "" {
+		return "", ambiguousTenantError(identity)
 	}
-	c.tenant = who.GetTenant()
+	c.tenant = identity.GetTenant()
 	return c.tenant, nil
 }
 
@@ -154,15 +157,15 @@ func (c *Client) Stream(ctx context.Context, name string) (*meridianv1.StreamRef
 	return &meridianv1.StreamRef{Tenant: tenant, Stream: name}, nil
 }
 
-// meet asks who the caller is.
-func (c *Client) meet(ctx context.Context) error {
-	who, err := meridianv1.NewAccessServiceClient(c).WhoAmI(ctx, &meridianv1.WhoAmIRequest{})
+// authenticate verifies the credentials with WhoAmI and records the default tenant.
+func (c *Client) authenticate(ctx context.Context) error {
+	identity, err := meridianv1.NewAccessServiceClient(c).WhoAmI(ctx, &meridianv1.WhoAmIRequest{})
 	switch {
 	case err == nil && c.tenant == "":
-		// Empty where there are several: that matters to who names none.
-		c.tenant = who.GetTenant()
+		// The tenant is empty if the principal has several. That is an error only once a call needs the default tenant.
+		c.tenant = identity.GetTenant()
 	case ReasonOf(err) == ReasonForeign && errorOf(err, nil).Code == codes.Unimplemented:
-		// A node of before there were others.
+		// The node predates multi-tenancy.
 		if c.tenant == "" {
 			c.tenant = "default"
 		}
@@ -172,9 +175,9 @@ func (c *Client) meet(ctx context.Context) error {
 	return nil
 }
 
-func severalTenants(who *meridianv1.WhoAmIResponse) *Error {
+func ambiguousTenantError(identity *meridianv1.WhoAmIResponse) *Error {
 	var names []string
-	for _, grant := range who.GetGrants() {
+	for _, grant := range identity.GetGrants() {
 		if tenant, _, found := strings.Cut(grant.GetResource(), "/"); found && !slices.Contains(names, tenant) {
 			names = append(names, tenant)
 		}
@@ -182,78 +185,78 @@ func severalTenants(who *meridianv1.WhoAmIResponse) *Error {
 	slices.Sort(names)
 	return &Error{
 		Reason:  ReasonInvalidArgument,
-		Message: fmt.Sprintf("%s has access to several tenants", who.GetPrincipal()),
+		Message: fmt.Sprintf("%s has access to several tenants", identity.GetPrincipal()),
 		Advice:  "Set Settings.Tenant to one of " + strings.Join(names, ", ") + ".",
 		Code:    codes.InvalidArgument,
 	}
 }
 
 // Invoke performs a unary RPC with retries and failover. Generated clients call it.
-func (c *Client) Invoke(ctx context.Context, method string, request, answer any, options ...grpc.CallOption) error {
+func (c *Client) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
 	if method == meridianv1.AccessService_CreateApiKey_FullMethodName {
-		return c.createAPIKey(ctx, request, answer, options)
+		return c.createAPIKey(ctx, request, response, options)
 	}
-	_, err := c.send(ctx, method, request, answer, options)
+	_, err := c.send(ctx, method, request, response, options)
 	return err
 }
 
-// send tries a call until it has an answer, and says how many tries that took.
-func (c *Client) send(ctx context.Context, method string, request, answer any, options []grpc.CallOption) (int, error) {
-	return c.retry(ctx, c.nodes.use, func(at *node) *Error { return c.attempt(ctx, at, method, request, answer, options) })
+// send performs a unary call with retries and returns the number of attempts.
+func (c *Client) send(ctx context.Context, method string, request, response any, options []grpc.CallOption) (int, error) {
+	return c.retry(ctx, c.nodes.pick, func(target *node) *Error { return c.attempt(ctx, target, method, request, response, options) })
 }
 
 // retry repeats an attempt, on the nodes that pick returns, until it succeeds or fails permanently. It returns the number of tries.
 func (c *Client) retry(ctx context.Context, pick func() *node, attempt func(*node) *Error) (int, error) {
-	begun, wait := time.Now(), backoff{}
+	startedAt, wait := time.Now(), backoff{}
 	var last *Error
 	for tries := 1; ; tries++ {
 		node := pick()
-		shown := c.key.shown()
+		sentKey := c.key.current()
 		err := attempt(node)
 		if err == nil {
-			c.worked(node)
+			c.recordSuccess(node)
 			return tries, nil
 		}
 		if ctx.Err() != nil {
-			return tries, ended(ctx, c.nodes.String(), last)
+			return tries, contextError(ctx, c.nodes.String(), last)
 		}
-		last = c.judge(node, err, shown)
-		if !last.isPassing() {
+		last = c.handleError(node, err, sentKey)
+		if !last.isRetryable() {
 			return tries, last
 		}
-		if barred := c.nodes.shutOut(); barred != nil {
-			return tries, barred
+		if trustErr := c.nodes.trustError(); trustErr != nil {
+			return tries, trustErr
 		}
-		if time.Since(begun) >= c.retryFor {
-			return tries, unreachable(c.nodes.String(), time.Since(begun), last)
+		if time.Since(startedAt) >= c.retryTimeout {
+			return tries, unreachableError(c.nodes.String(), time.Since(startedAt), last)
 		}
 		pause := last.RetryAfter
-		if next := wait.next(); c.nodes.areAvoided() || !last.isOwn() {
+		if next := wait.next(); c.nodes.allBackedOff() || !last.isLocal() {
 			pause = max(pause, next)
 		}
-		if !sleep(ctx, min(pause, max(c.retryFor-time.Since(begun), 0))) {
-			return tries, ended(ctx, c.nodes.String(), last)
+		if !sleep(ctx, min(pause, max(c.retryTimeout-time.Since(startedAt), 0))) {
+			return tries, contextError(ctx, c.nodes.String(), last)
 		}
 	}
 }
 
-func (c *Client) attempt(ctx context.Context, at *node, method string, request, answer any, options []grpc.CallOption) *Error {
-	connection, err := c.connection(at)
+func (c *Client) attempt(ctx context.Context, target *node, method string, request, response any, options []grpc.CallOption) *Error {
+	connection, err := c.connection(target)
 	if err != nil {
 		return errorOf(err, nil)
 	}
-	ctx, giveUp := context.WithCancelCause(ctx)
-	defer giveUp(nil)
-	ctx, cancel := context.WithTimeoutCause(ctx, attemptTimeout, errSilent)
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
+	ctx, cancel := context.WithTimeoutCause(ctx, attemptTimeout, errUnresponsive)
 	defer cancel()
-	begun := time.Now()
-	watch := c.watch(ctx, connection, func() time.Time { return begun }, giveUp)
-	defer watch.Stop()
+	startedAt := time.Now()
+	watchdog := c.startWatchdog(ctx, connection, func() time.Time { return startedAt }, abort)
+	defer watchdog.Stop()
 	var trailer metadata.MD
 	options = append(slices.Clip(options), grpc.Trailer(&trailer))
-	if err := connection.Invoke(ctx, method, request, answer, options...); err != nil {
-		if context.Cause(ctx) == errSilent {
-			return errSilent
+	if err := connection.Invoke(ctx, method, request, response, options...); err != nil {
+		if context.Cause(ctx) == errUnresponsive {
+			return errUnresponsive
 		}
 		return errorOf(err, trailer)
 	}
@@ -261,105 +264,105 @@ func (c *Client) attempt(ctx context.Context, at *node, method string, request, 
 }
 
 // NewStream opens a streaming RPC on a reachable node. If the stream breaks later, the caller must reopen it.
-func (c *Client) NewStream(ctx context.Context, about *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
-	begun, wait := time.Now(), backoff{}
+func (c *Client) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	startedAt, wait := time.Now(), backoff{}
 	for {
-		node := c.nodes.use()
-		shown := c.key.shown()
+		node := c.nodes.pick()
+		sentKey := c.key.current()
 		var err error
 		connection, err := c.connection(node)
 		if err == nil {
 			var stream grpc.ClientStream
-			if stream, err = connection.NewStream(ctx, about, method, options...); err == nil {
-				return &judgedStream{ClientStream: stream, caller: ctx, client: c, node: node, shown: shown}, nil
+			if stream, err = connection.NewStream(ctx, desc, method, options...); err == nil {
+				return &trackedStream{ClientStream: stream, caller: ctx, client: c, node: node, sentKey: sentKey}, nil
 			}
 		}
 		if ctx.Err() != nil {
-			return nil, ended(ctx, c.nodes.String(), nil)
+			return nil, contextError(ctx, c.nodes.String(), nil)
 		}
-		last := c.judge(node, errorOf(err, nil), shown)
-		if barred := c.nodes.shutOut(); barred != nil {
-			return nil, barred
+		last := c.handleError(node, errorOf(err, nil), sentKey)
+		if trustErr := c.nodes.trustError(); trustErr != nil {
+			return nil, trustErr
 		}
-		if !last.isPassing() {
+		if !last.isRetryable() {
 			return nil, last
 		}
-		if time.Since(begun) >= c.retryFor {
-			return nil, unreachable(c.nodes.String(), time.Since(begun), last)
+		if time.Since(startedAt) >= c.retryTimeout {
+			return nil, unreachableError(c.nodes.String(), time.Since(startedAt), last)
 		}
-		if next := wait.next(); c.nodes.areAvoided() && !sleep(ctx, next) {
-			return nil, ended(ctx, c.nodes.String(), last)
+		if next := wait.next(); c.nodes.allBackedOff() && !sleep(ctx, next) {
+			return nil, contextError(ctx, c.nodes.String(), last)
 		}
 	}
 }
 
-// judgedStream gives the errors of a stream as *Error, and has its client learn from them.
-type judgedStream struct {
+// trackedStream converts a stream's errors to *Error and updates the client's record of the node's health.
+type trackedStream struct {
 	grpc.ClientStream
-	// The stream's own context is over with the stream, whoever ended it.
-	caller context.Context
-	client *Client
-	node   *node
-	shown  string
+	// The caller's context. The stream's own context cannot show who ended the stream, because it is cancelled either way.
+	caller  context.Context
+	client  *Client
+	node    *node
+	sentKey string
 }
 
-func (s *judgedStream) RecvMsg(message any) error {
+func (s *trackedStream) RecvMsg(message any) error {
 	err := s.ClientStream.RecvMsg(message)
 	if err == nil {
-		s.client.worked(s.node)
+		s.client.recordSuccess(s.node)
 		return nil
 	}
-	return s.read(err)
+	return s.wrapError(err)
 }
 
-func (s *judgedStream) Header() (metadata.MD, error) {
+func (s *trackedStream) Header() (metadata.MD, error) {
 	header, err := s.ClientStream.Header()
-	return header, s.read(err)
+	return header, s.wrapError(err)
 }
 
-func (s *judgedStream) read(err error) error {
+func (s *trackedStream) wrapError(err error) error {
 	if err == nil || err == io.EOF {
 		return err
 	}
 	if s.caller.Err() != nil {
-		return ended(s.caller, s.node.place.String(), nil)
+		return contextError(s.caller, s.node.endpoint.String(), nil)
 	}
-	return s.client.judge(s.node, errorOf(err, s.Trailer()), s.shown)
+	return s.client.handleError(s.node, errorOf(err, s.Trailer()), s.sentKey)
 }
 
-// judge has the client learn from what a call came to, and makes it an error that says what helps.
-func (c *Client) judge(node *node, err *Error, shown string) *Error {
+// handleError records a failed call against the node and returns the error with more specific advice, if there is any.
+func (c *Client) handleError(node *node, err *Error, sentKey string) *Error {
 	if err == errClosed {
 		return err
 	}
-	if wantsTLS, _ := c.speakTLS.Load(node.address); wantsTLS == true && err.isOwn() {
-		err = errSpeaksTLS
+	if wantsTLS, _ := c.requiresTLS.Load(node.address); wantsTLS == true && err.isLocal() {
+		err = errTLSRequired
 	}
 	if err.Reason == ReasonUnauthenticated {
-		if c.key.isOtherThan(shown) {
-			// That one is worth a try.
+		if c.key.differsFrom(sentKey) {
+			// Return a retryable error, so that the new key is tried.
 			return &Error{Reason: ReasonUnreachable, Message: "the API key was rotated", Code: codes.Unavailable}
 		}
-		if c.leftOut != "" {
-			told := *err
-			told.Advice += fmt.Sprintf(" The credentials of context %s were not used because the cluster was specified separately. To use them, set Settings.Context.", c.leftOut)
-			return &told
+		if c.unusedContext != "" {
+			annotated := *err
+			annotated.Advice += fmt.Sprintf(" The credentials of context %s were not used because the cluster was specified separately. To use them, set Settings.Context.", c.unusedContext)
+			return &annotated
 		}
 		return err
 	}
-	if err.isPassing() {
-		c.nodes.failed(node, err)
+	if err.isRetryable() {
+		c.nodes.recordFailure(node, err)
 	}
 	return err
 }
 
-func (c *Client) worked(node *node) {
-	if c.nodes.worked(node) {
-		c.learn(node)
+func (c *Client) recordSuccess(node *node) {
+	if c.nodes.recordSuccess(node) {
+		c.startDiscovery(node)
 	}
 }
 
-// connection is the one for single calls to a node.
+// connection returns the node's shared connection for unary calls.
 func (c *Client) connection(node *node) (*grpc.ClientConn, error) {
 	c.nodes.mu.Lock()
 	defer c.nodes.mu.Unlock()
@@ -367,7 +370,7 @@ func (c *Client) connection(node *node) (*grpc.ClientConn, error) {
 		return nil, errClosed
 	}
 	if node.connection == nil {
-		connection, err := c.dialled(node.place, window)
+		connection, err := c.newConnection(node.endpoint, windowBytes)
 		if err != nil {
 			return nil, err
 		}
@@ -376,37 +379,37 @@ func (c *Client) connection(node *node) (*grpc.ClientConn, error) {
 	return node.connection, nil
 }
 
-// dialled makes a connection, which comes up with its first call, and again whenever it broke.
-func (c *Client) dialled(to place, window int32) (*grpc.ClientConn, error) {
+// newConnection creates a gRPC connection, which connects on its first call and reconnects after failures.
+func (c *Client) newConnection(to endpoint, windowBytes int32) (*grpc.ClientConn, error) {
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(plain{insecure.NewCredentials(), func(isTLS bool) { c.speakTLS.Store(to.address, isTLS) }}),
+		grpc.WithTransportCredentials(plaintextCredentials{insecure.NewCredentials(), func(isTLS bool) { c.requiresTLS.Store(to.address, isTLS) }}),
 		grpc.WithDisableServiceConfig(),
-		grpc.WithChainUnaryInterceptor(c.founding.interceptCall),
-		grpc.WithChainStreamInterceptor(c.founding.interceptStream),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytes)),
-		grpc.WithInitialWindowSize(window),
-		grpc.WithInitialConnWindowSize(window),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingEvery, Timeout: pongWithin}),
+		grpc.WithChainUnaryInterceptor(c.bootstrapPin.interceptCall),
+		grpc.WithChainStreamInterceptor(c.bootstrapPin.interceptStream),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes)),
+		grpc.WithInitialWindowSize(windowBytes),
+		grpc.WithInitialConnWindowSize(windowBytes),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveInterval, Timeout: keepaliveTimeout}),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           grpcbackoff.Config{BaseDelay: waitFirst, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second},
+			Backoff:           grpcbackoff.Config{BaseDelay: minRetryBackoff, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: connectTimeout,
 		}),
 	}
 	if to.isTLS {
-		options = append(options, grpc.WithTransportCredentials(c.trust))
+		options = append(options, grpc.WithTransportCredentials(c.tlsCredentials))
 	}
 	if c.key != nil {
 		options = append(options, grpc.WithPerRPCCredentials(c.key))
 	}
-	connection, err := grpc.NewClient(to.address, append(options, c.dial...)...)
+	connection, err := grpc.NewClient(to.address, append(options, c.dialOptions...)...)
 	if err != nil {
-		return nil, badSettings("%s: %v", to, err)
+		return nil, settingsError("%s: %v", to, err)
 	}
 	return connection, nil
 }
 
-// warnOfPlainKey: an API key without TLS can be read by everybody on its way.
-func (c *Client) warnOfPlainKey() {
+// warnIfKeyUnencrypted logs a warning if the API key would be sent in plaintext to a host other than loopback.
+func (c *Client) warnIfKeyUnencrypted() {
 	if c.key == nil || os.Getenv("MERIDIAN_ALLOW_PLAIN_KEY") != "" {
 		return
 	}
@@ -414,19 +417,19 @@ func (c *Client) warnOfPlainKey() {
 		host, _, _ := net.SplitHostPort(node.address)
 		if address := net.ParseIP(host); !node.isTLS && host != "localhost" && (address == nil || !address.IsLoopback()) {
 			slog.Warn("the API key is sent unencrypted and can be intercepted; use https://, or set MERIDIAN_ALLOW_PLAIN_KEY=1 on a trusted network",
-				"endpoint", node.place.String())
+				"endpoint", node.endpoint.String())
 			return
 		}
 	}
 }
 
 var (
-	errSilent = &Error{Reason: ReasonUnreachable, Message: "the node is connected but not responding", Code: codes.Unavailable,
+	errUnresponsive = &Error{Reason: ReasonUnreachable, Message: "the node is connected but not responding", Code: codes.Unavailable,
 		Advice: "Check that a node is running at that address and is ready."}
 	errClosed = &Error{Reason: ReasonUnreachable, Message: "the client was closed", Code: codes.Canceled}
 )
 
-// sleep is false where the context ends before.
+// sleep waits for the duration. It returns false if the context ends first.
 func sleep(ctx context.Context, duration time.Duration) bool {
 	if duration <= 0 {
 		return ctx.Err() == nil

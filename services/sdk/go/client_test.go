@@ -11,34 +11,34 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// Whoever opens a stream with a generated client is told why a node refuses it. Only who gives up is told of that.
-func TestRefusedStream(t *testing.T) {
+// A streaming call of a generated client returns the node's rejection. Only a cancelled call returns context.Canceled.
+func TestStreamingCallReportsRejectionOrCancellation(t *testing.T) {
 	for name, row := range map[string]struct {
-		givesUp bool
+		cancels bool
 		reason  string
 		code    codes.Code
 	}{
-		"by the node":   {reason: ReasonStreamRecreated, code: codes.FailedPrecondition},
-		"by its caller": {givesUp: true, code: codes.Canceled},
+		"rejected by the node":    {reason: ReasonStreamRecreated, code: codes.FailedPrecondition},
+		"cancelled by the caller": {cancels: true, code: codes.Canceled},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inGroup(t, 1, func(t *testing.T, _ *fakeGroup, connect func() *Client) {
-				ctx, giveUp := context.WithCancel(t.Context())
-				defer giveUp()
+			withFakeGroup(t, 1, func(t *testing.T, _ *fakeGroup, connect func() *Client) {
+				ctx, abort := context.WithCancel(t.Context())
+				defer abort()
 				stream, err := meridianv1.NewEventServiceClient(connect()).Subscribe(ctx)
 				if err != nil {
 					t.Fatal(err)
 				}
-				if row.givesUp {
-					giveUp()
+				if row.cancels {
+					abort()
 				}
-				// A node answers once it knows what to read: a stream that is no more.
-				gone := position{stream: 7, next: map[lanePlace]uint64{}}
+				// The node responds after the start message, which names a stream that no longer exists.
+				gone := position{stream: 7, next: map[laneKey]uint64{}}
 				start := &meridianv1.SubscribeStart{From: &meridianv1.SubscribeStart_Cursor{Cursor: gone.bytes()}}
 				_ = stream.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Start{Start: start}})
 				_, err = stream.Recv()
-				if ReasonOf(err) != row.reason || status.Code(err) != row.code || errors.Is(err, context.Canceled) != row.givesUp {
-					t.Errorf("it came to %v", err)
+				if ReasonOf(err) != row.reason || status.Code(err) != row.code || errors.Is(err, context.Canceled) != row.cancels {
+					t.Errorf("unexpected error: %v", err)
 				}
 			})
 		})

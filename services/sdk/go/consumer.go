@@ -1,3 +1,5 @@
+// Reads a stream through a subscription, and resumes it after failures.
+
 package meridian
 
 import (
@@ -17,12 +19,12 @@ import (
 )
 
 const (
-	defaultCredit  = 8 << 20
-	defaultTimeout = 120 * time.Second
-	// For so long a stream that is gone is waited for: it may be created again in a moment.
-	streamGone = 2 * time.Second
-	// A repair takes a moment, and opening anew is no work for nothing.
-	damagedAgainAfter = 500 * time.Millisecond
+	defaultCreditBytes = 8 << 20
+	defaultTimeout     = 120 * time.Second
+	// Time that a consumer waits for a deleted stream to be recreated.
+	consumerRecreateTimeout = 2 * time.Second
+	// Minimum delay before resubscribing after damaged data. A repair takes a moment, and subscribing is expensive.
+	damagedRetryInterval = 500 * time.Millisecond
 )
 
 // Start is the position at which a consumer starts reading. The zero value is the earliest event stored in the region.
@@ -89,26 +91,28 @@ func (g *Gap) Error() string {
 // Consumer reads one stream from a single region. It delivers the events of all regions once each, in order within each lane. A Consumer
 // is not safe for concurrent use.
 type Consumer struct {
-	client  *Client
-	name    string
-	stream  *meridianv1.StreamRef
-	options ConsumerOptions
-	resume  resume
-	// Only these partitions are read; nil: all.
-	only map[uint32]bool
+	client   *Client
+	name     string
+	stream   *meridianv1.StreamRef
+	options  ConsumerOptions
+	progress readProgress
+	// Partitions to read, or nil for all.
+	partitionFilter map[uint32]bool
 	// The stream's partition count when a group assigned them. The server sends no more events once the stream has more.
 	assignedStreamPartitions uint32
 	// A group member shares it with its successive consumers.
 	stalls *stallReporter
 }
 
-// leavesOut: older nodes give all partitions, whichever were asked for, and cursors name all.
-func (c *Consumer) leavesOut(partition uint32) bool { return c.only != nil && !c.only[partition] }
+// isExcluded applies the partition filter on the client: older nodes ignore the filter, and cursors cover all partitions.
+func (c *Consumer) isExcluded(partition uint32) bool {
+	return c.partitionFilter != nil && !c.partitionFilter[partition]
+}
 
 // NewConsumer creates a consumer of a stream. It does not connect until you iterate over [Consumer.Events].
 func (c *Client) NewConsumer(stream string, options ConsumerOptions) (*Consumer, error) {
 	if options.CreditBytes <= 0 {
-		options.CreditBytes = defaultCredit
+		options.CreditBytes = defaultCreditBytes
 	}
 	if options.Timeout <= 0 {
 		options.Timeout = defaultTimeout
@@ -117,13 +121,13 @@ func (c *Client) NewConsumer(stream string, options ConsumerOptions) (*Consumer,
 		options.NotBefore = options.From.time
 	}
 	consumer := &Consumer{client: c, name: stream, options: options, stalls: &stallReporter{}}
-	consumer.resume.beginsLate = options.From.isEnd || !options.From.time.IsZero()
+	consumer.progress.startsMidStream = options.From.isEnd || !options.From.time.IsZero()
 	if options.From.cursor != "" {
 		bytes, err := options.From.cursor.Bytes()
 		if err != nil {
 			return nil, err
 		}
-		if consumer.resume.at, err = readPosition(bytes); err != nil {
+		if consumer.progress.pos, err = readPosition(bytes); err != nil {
 			return nil, err
 		}
 	}
@@ -133,13 +137,13 @@ func (c *Client) NewConsumer(stream string, options ConsumerOptions) (*Consumer,
 // Cursor returns the position after the last event that Events delivered. Store it together with the result of processing that event, and
 // pass it to [FromCursor] to resume in any region. It is empty until the start position is known.
 func (c *Consumer) Cursor() Cursor {
-	if c.resume.at == nil {
+	if c.progress.pos == nil {
 		return ""
 	}
-	return c.resume.at.cursor()
+	return c.progress.pos.cursor()
 }
 
-// errCaughtUp ends a subscription that has given all.
+// errCaughtUp ends an UntilCaughtUp subscription that has delivered all stored events.
 var errCaughtUp = errors.New("caught up")
 
 // Events returns an iterator over the stream's events. If the connection breaks, the consumer resumes on another node, or in another
@@ -154,7 +158,7 @@ func (c *Consumer) Events(ctx context.Context) iter.Seq2[ConsumedEvent, error] {
 		for {
 			subscription := &subscription{consumer: c, yield: yield}
 			err := subscription.run(ctx)
-			if subscription.isOver || errors.Is(err, errCaughtUp) {
+			if subscription.isStopped || errors.Is(err, errCaughtUp) {
 				return
 			}
 			if ctx.Err() != nil {
@@ -162,106 +166,107 @@ func (c *Consumer) Events(ctx context.Context) iter.Seq2[ConsumedEvent, error] {
 				return
 			}
 			now := time.Now()
-			if subscription.isAnswered {
+			if subscription.hasResponse {
 				failingSince, wait = time.Time{}, backoff{}
 			}
 			if failingSince.IsZero() {
 				failingSince = now
 			}
-			failing := now.Sub(failingSince)
-			last := c.client.judge(subscription.node, errorOf(err, nil), subscription.shown)
-			if !subscription.isAnswered {
-				last = c.ofAnother(ctx, last)
+			failingFor := now.Sub(failingSince)
+			last := c.client.handleError(subscription.node, errorOf(err, nil), subscription.sentKey)
+			if !subscription.hasResponse {
+				last = c.explainForeignCursor(ctx, last)
 			}
-			again := last.isPassing()
+			retry := last.isRetryable()
 			pause := max(wait.next(), last.RetryAfter)
 			switch {
-			case last.Reason == ReasonDamaged && last != subscription.own:
-				// It is repaired there soon, or whole at another node. Opening works all the while, so that is counted apart.
-				if damagedSince.IsZero() || subscription.hasGiven {
+			case last.Reason == ReasonDamaged && last != subscription.localErr:
+				// The node will repair the data soon, or another node has it intact. Subscribing succeeds meanwhile, so this needs its own
+				// timer.
+				if damagedSince.IsZero() || subscription.hasDelivered {
 					damagedSince = now
 				}
-				again = now.Sub(damagedSince) < c.options.Timeout
-				pause = max(pause, damagedAgainAfter)
-				c.client.nodes.failed(subscription.node, last)
-			case last.Reason == ReasonStreamNotFound && c.resume.at != nil:
-				again = failing < min(streamGone, c.options.Timeout)
+				retry = now.Sub(damagedSince) < c.options.Timeout
+				pause = max(pause, damagedRetryInterval)
+				c.client.nodes.recordFailure(subscription.node, last)
+			case last.Reason == ReasonStreamNotFound && c.progress.pos != nil:
+				retry = failingFor < min(consumerRecreateTimeout, c.options.Timeout)
 			}
-			if barred := c.client.nodes.shutOut(); barred != nil {
-				last, again = barred, false
+			if trustErr := c.client.nodes.trustError(); trustErr != nil {
+				last, retry = trustErr, false
 			}
-			if again && failing >= c.options.Timeout {
-				last, again = unreachable(c.client.nodes.String(), failing, last), false
+			if retry && failingFor >= c.options.Timeout {
+				last, retry = unreachableError(c.client.nodes.String(), failingFor, last), false
 			}
-			if !again {
+			if !retry {
 				yield(ConsumedEvent{}, last)
 				return
 			}
-			sleep(ctx, min(pause, max(c.options.Timeout-failing, time.Millisecond)))
+			sleep(ctx, min(pause, max(c.options.Timeout-failingFor, time.Millisecond)))
 		}
 	}
 }
 
-// ofAnother explains a refusal where the cursor to begin with is another stream's. A node compares ids alone: it takes an older stream's
-// for this one before it was created again, and a newer one's for one that is to come.
-func (c *Consumer) ofAnother(ctx context.Context, refused *Error) *Error {
-	if c.options.From.cursor == "" || refused.Reason != ReasonStreamNotFound && refused.Reason != ReasonStreamRecreated {
-		return refused
+// explainForeignCursor returns a clearer error if the start cursor belongs to another stream. A node compares only stream IDs: it mistakes
+// an older stream for this one before it was recreated, and a newer stream for one that it has not seen yet.
+func (c *Consumer) explainForeignCursor(ctx context.Context, rejection *Error) *Error {
+	if c.options.From.cursor == "" || rejection.Reason != ReasonStreamNotFound && rejection.Reason != ReasonStreamRecreated {
+		return rejection
 	}
 	streams := meridianv1.NewStreamServiceClient(c.client)
-	named, err := streams.GetStream(ctx, &meridianv1.GetStreamRequest{Stream: c.stream})
-	of, id := c.resume.at.stream, named.GetStream().GetId()
-	if err != nil || of == id {
-		return refused
+	current, err := streams.GetStream(ctx, &meridianv1.GetStreamRequest{Stream: c.stream})
+	cursorStream, id := c.progress.pos.stream, current.GetStream().GetId()
+	if err != nil || cursorStream == id {
+		return rejection
 	}
 	owner := ""
 	for page := ""; owner == ""; {
-		some, err := streams.ListStreams(ctx, &meridianv1.ListStreamsRequest{Tenant: c.stream.GetTenant(), PageToken: page})
+		listing, err := streams.ListStreams(ctx, &meridianv1.ListStreamsRequest{Tenant: c.stream.GetTenant(), PageToken: page})
 		if err != nil {
 			break
 		}
-		for _, stream := range some.GetStreams() {
-			if stream.GetId() == of {
+		for _, stream := range listing.GetStreams() {
+			if stream.GetId() == cursorStream {
 				owner = stream.GetName().GetStream()
 			}
 		}
-		if page = some.GetNextPageToken(); page == "" {
+		if page = listing.GetNextPageToken(); page == "" {
 			break
 		}
 	}
 	if owner == "" {
-		if of < id {
-			return refused
+		if cursorStream < id {
+			return rejection
 		}
 		owner = "<unknown>"
 	}
 	return &Error{
 		Reason:  ReasonBadCursor,
-		Message: fmt.Sprintf("the cursor belongs to stream %s (id %d), not to %s (id %d)", owner, of, c.name, id),
+		Message: fmt.Sprintf("the cursor belongs to stream %s (id %d), not to %s (id %d)", owner, cursorStream, c.name, id),
 		Advice:  advice[ReasonBadCursor],
 		Code:    codes.InvalidArgument,
 	}
 }
 
-// subscription reads over one connection.
+// subscription is one Subscribe call of a consumer, on its own connection.
 type subscription struct {
 	consumer *Consumer
 	yield    func(ConsumedEvent, error) bool
 	node     *node
-	shown    string
-	// Credit that was used up and not yet given again.
-	owed uint64
-	// The caller wants no more.
-	isOver     bool
-	isAnswered bool
-	hasGiven   bool
-	// What this side found wrong.
-	own *Error
+	sentKey  string
+	// Flow-control credit, in bytes, that has been used and not yet returned to the node.
+	consumedCredit uint64
+	// True once the application has left the Events loop.
+	isStopped    bool
+	hasResponse  bool
+	hasDelivered bool
+	// The error, if the client detected it rather than the node.
+	localErr *Error
 }
 
 func (s *subscription) run(ctx context.Context) error {
 	c := s.consumer
-	s.node, s.shown = c.client.nodes.use(), c.client.key.shown()
+	s.node, s.sentKey = c.client.nodes.pick(), c.client.key.current()
 	if c.stream == nil {
 		stream, err := c.client.Stream(ctx, c.name)
 		if err != nil {
@@ -273,23 +278,23 @@ func (s *subscription) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// Who gives so much credit can take it without reading on, and is never the slow reader that holds a server's memory.
-	connection, err := c.client.dialled(s.node.place, int32(min(2*c.options.CreditBytes+messageBytes, 1<<30)))
+	// The HTTP/2 window covers all granted credit, so a slow application never ties up the node's memory.
+	connection, err := c.client.newConnection(s.node.endpoint, int32(min(2*c.options.CreditBytes+maxMessageBytes, 1<<30)))
 	if err != nil {
 		return err
 	}
 	defer connection.Close()
-	ctx, giveUp := context.WithCancelCause(ctx)
-	defer giveUp(nil)
-	stop := context.AfterFunc(c.client.ctx, func() { giveUp(errClosed) })
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
+	stop := context.AfterFunc(c.client.ctx, func() { abort(errClosed) })
 	defer stop()
-	var heard atomic.Int64
-	heard.Store(time.Now().UnixNano())
-	watch := c.client.watch(ctx, connection, func() time.Time { return time.Unix(0, heard.Load()) }, giveUp)
-	defer watch.Stop()
+	var lastActivity atomic.Int64
+	lastActivity.Store(time.Now().UnixNano())
+	watchdog := c.client.startWatchdog(ctx, connection, func() time.Time { return time.Unix(0, lastActivity.Load()) }, abort)
+	defer watchdog.Stop()
 
-	broke := func(err error, trailer func() *Error) error {
-		if cause := context.Cause(ctx); errors.Is(cause, errSilent) || errors.Is(cause, errClosed) {
+	streamError := func(err error, trailer func() *Error) error {
+		if cause := context.Cause(ctx); errors.Is(cause, errUnresponsive) || errors.Is(cause, errClosed) {
 			return cause
 		}
 		if err == io.EOF {
@@ -299,41 +304,41 @@ func (s *subscription) run(ctx context.Context) error {
 	}
 	stream, err := meridianv1.NewEventServiceClient(connection).Subscribe(ctx)
 	if err != nil {
-		return broke(err, func() *Error { return errorOf(err, nil) })
+		return streamError(err, func() *Error { return errorOf(err, nil) })
 	}
-	// An error of Send is told by Recv.
+	// If Send fails, Recv returns the error.
 	_ = stream.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Start{Start: start}})
 	for {
 		message, err := stream.Recv()
 		if err != nil {
-			return broke(err, func() *Error { return errorOf(err, stream.Trailer()) })
+			return streamError(err, func() *Error { return errorOf(err, stream.Trailer()) })
 		}
-		heard.Store(time.Now().UnixNano())
-		if !s.isAnswered {
-			s.isAnswered = true
-			c.client.worked(s.node)
+		lastActivity.Store(time.Now().UnixNano())
+		if !s.hasResponse {
+			s.hasResponse = true
+			c.client.recordSuccess(s.node)
 		}
-		if err := s.take(message); err != nil {
+		if err := s.handleMessage(message); err != nil {
 			return err
 		}
-		if s.isOver {
+		if s.isStopped {
 			return nil
 		}
-		if s.owed >= uint64(c.options.CreditBytes+3)/4 {
-			more := &meridianv1.Credit{Bytes: s.owed}
-			_ = stream.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Credit{Credit: more}})
-			s.owed = 0
+		if s.consumedCredit >= uint64(c.options.CreditBytes+3)/4 {
+			credit := &meridianv1.Credit{Bytes: s.consumedCredit}
+			_ = stream.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Credit{Credit: credit}})
+			s.consumedCredit = 0
 		}
-		// What was handled meanwhile took its time.
-		heard.Store(time.Now().UnixNano())
+		// Do not count the application's processing time as inactivity of the node.
+		lastActivity.Store(time.Now().UnixNano())
 	}
 }
 
 func (s *subscription) start() (*meridianv1.SubscribeStart, error) {
 	c := s.consumer
 	start := &meridianv1.SubscribeStart{
-		Stream: c.stream, CreditBytes: uint64(c.options.CreditBytes), MaxMessageBytes: messageBytes, LatestByKey: c.options.LatestByKey,
-		OnlyPartitions: slices.Sorted(maps.Keys(c.only)), AssignedStreamPartitions: c.assignedStreamPartitions,
+		Stream: c.stream, CreditBytes: uint64(c.options.CreditBytes), MaxMessageBytes: maxMessageBytes, LatestByKey: c.options.LatestByKey,
+		OnlyPartitions: slices.Sorted(maps.Keys(c.partitionFilter)), AssignedStreamPartitions: c.assignedStreamPartitions,
 	}
 	var notBefore uint64
 	if !c.options.NotBefore.IsZero() {
@@ -341,99 +346,99 @@ func (s *subscription) start() (*meridianv1.SubscribeStart, error) {
 		start.NotBeforeMs = &notBefore
 	}
 	switch {
-	case c.resume.at != nil:
-		start.StreamId = c.resume.at.stream
-		start.From = &meridianv1.SubscribeStart_Cursor{Cursor: c.resume.at.bytes()}
+	case c.progress.pos != nil:
+		start.StreamId = c.progress.pos.stream
+		start.From = &meridianv1.SubscribeStart_Cursor{Cursor: c.progress.pos.bytes()}
 	case c.options.From.isEnd:
 		start.From = &meridianv1.SubscribeStart_Latest{Latest: &meridianv1.Latest{}}
 	case start.NotBeforeMs != nil:
-		// The server knows where to find it.
+		// The node looks up the offsets for the timestamp.
 		start.From = &meridianv1.SubscribeStart_TimeMs{TimeMs: notBefore}
-		c.resume.beginsLate = true
+		c.progress.startsMidStream = true
 	default:
 		start.From = &meridianv1.SubscribeStart_Earliest{Earliest: &meridianv1.Earliest{}}
 	}
 	return start, nil
 }
 
-func (s *subscription) take(message *meridianv1.SubscribeResponse) error {
-	resume := &s.consumer.resume
+func (s *subscription) handleMessage(message *meridianv1.SubscribeResponse) error {
+	progress := &s.consumer.progress
 	switch {
 	case message.GetStarted() != nil:
 		started := message.GetStarted()
 		if s.consumer.options.LatestByKey && !started.GetLatestByKey() {
-			return s.found(&Error{
+			return s.recordLocalError(&Error{
 				Reason:  ReasonVersionUnsupported,
 				Message: "the node runs an older version that does not support LatestByKey",
 				Advice:  "Upgrade the node, or read without LatestByKey.",
 				Code:    codes.FailedPrecondition,
 			})
 		}
-		at, err := readPosition(started.GetCursor())
+		pos, err := readPosition(started.GetCursor())
 		if err != nil {
 			return err
 		}
-		return s.found(resume.onStarted(started.GetStreamId(), at))
+		return s.recordLocalError(progress.onStarted(started.GetStreamId(), pos))
 	case message.GetBatch() != nil:
-		return s.takeBatch(message.GetBatch())
+		return s.handleBatch(message.GetBatch())
 	case message.GetGap() != nil:
 		gap := message.GetGap()
 		lane := laneOf(gap.GetLane())
-		if s.consumer.leavesOut(lane.Partition) {
+		if s.consumer.isExcluded(lane.Partition) {
 			return nil
 		}
-		first, isNews, err := resume.onGap(lane, gap.GetFirst(), gap.GetNext())
-		if isNews {
-			s.isOver = !s.yield(ConsumedEvent{}, &Gap{Lane: lane, First: first, Next: gap.GetNext(), Reason: gap.GetReason()})
+		first, isNew, err := progress.onGap(lane, gap.GetFirst(), gap.GetNext())
+		if isNew {
+			s.isStopped = !s.yield(ConsumedEvent{}, &Gap{Lane: lane, First: first, Next: gap.GetNext(), Reason: gap.GetReason()})
 		}
-		return s.found(err)
+		return s.recordLocalError(err)
 	case message.GetSkipped() != nil:
 		skipped := message.GetSkipped()
-		if s.consumer.leavesOut(skipped.GetLane().GetPartition()) {
+		if s.consumer.isExcluded(skipped.GetLane().GetPartition()) {
 			return nil
 		}
-		_, _, err := resume.onGap(laneOf(skipped.GetLane()), skipped.GetFirst(), skipped.GetNext())
-		return s.found(err)
+		_, _, err := progress.onGap(laneOf(skipped.GetLane()), skipped.GetFirst(), skipped.GetNext())
+		return s.recordLocalError(err)
 	case message.GetMark() != nil:
-		at, err := readPosition(message.GetMark().GetCursor())
+		pos, err := readPosition(message.GetMark().GetCursor())
 		if err != nil {
 			return err
 		}
-		maps.DeleteFunc(at.next, func(lane lanePlace, _ uint64) bool { return s.consumer.leavesOut(lane.partition) })
-		if err := resume.onMark(at); err != nil {
-			return s.found(err)
+		maps.DeleteFunc(pos.next, func(lane laneKey, _ uint64) bool { return s.consumer.isExcluded(lane.partition) })
+		if err := progress.onMark(pos); err != nil {
+			return s.recordLocalError(err)
 		}
 		s.consumer.stalls.report(message.GetMark().GetStalled())
 		if message.GetMark().GetCaughtUp() && s.consumer.options.UntilCaughtUp {
 			return errCaughtUp
 		}
 	}
-	// A newer server says something that this client needs not know.
+	// Ignore unknown message types from newer nodes.
 	return nil
 }
 
-// found is what this side finds wrong: no other node would say otherwise.
-func (s *subscription) found(err *Error) error {
+// recordLocalError marks an error as detected by the client, so it is not retried on another node.
+func (s *subscription) recordLocalError(err *Error) error {
 	if err == nil {
 		return nil
 	}
-	s.own = err
+	s.localErr = err
 	return err
 }
 
-func (s *subscription) takeBatch(batch *meridianv1.Batch) error {
-	resume := &s.consumer.resume
+func (s *subscription) handleBatch(batch *meridianv1.Batch) error {
+	progress := &s.consumer.progress
 	lane := laneOf(batch.GetLane())
-	s.owed += uint64(len(batch.GetBatch()))
-	if s.consumer.leavesOut(lane.Partition) {
+	s.consumedCredit += uint64(len(batch.GetBatch()))
+	if s.consumer.isExcluded(lane.Partition) {
 		return nil
 	}
-	first, isNew, failed := resume.admit(lane, batch.GetBaseOffset(), batch.GetEvents(), batch.GetFirstWanted())
+	first, isNew, failed := progress.admit(lane, batch.GetBaseOffset(), batch.GetEvents(), batch.GetFirstWanted())
 	if failed != nil || !isNew {
-		return s.found(failed)
+		return s.recordLocalError(failed)
 	}
 	damaged := func(err error) error {
-		return s.found(&Error{
+		return s.recordLocalError(&Error{
 			Reason:  ReasonDamaged,
 			Message: fmt.Sprintf("the batch at offset %d of lane %s is corrupt: %v", batch.GetBaseOffset(), lane, err),
 			Advice:  "Run `meridian verify`.",
@@ -445,7 +450,7 @@ func (s *subscription) takeBatch(batch *meridianv1.Batch) error {
 		return damaged(err)
 	}
 	if events.base != batch.GetBaseOffset() || uint32(events.count) != batch.GetEvents() {
-		return s.found(protocolError("expected a batch of %d events at offset %d of lane %s, got %d events at offset %d", batch.GetEvents(), batch.GetBaseOffset(), lane, events.count, events.base))
+		return s.recordLocalError(protocolError("expected a batch of %d events at offset %d of lane %s, got %d events at offset %d", batch.GetEvents(), batch.GetBaseOffset(), lane, events.count, events.base))
 	}
 	notBefore := s.consumer.options.NotBefore
 	for {
@@ -459,16 +464,16 @@ func (s *subscription) takeBatch(batch *meridianv1.Batch) error {
 		if offset < first {
 			continue
 		}
-		resume.advance(lane, offset+1)
-		// Batches come whole, and the events in one are in no order of time.
+		progress.advance(lane, offset+1)
+		// Nodes send whole batches, and the events in a batch are not sorted by time.
 		if !notBefore.IsZero() && event.Time.UnixMilli() < notBefore.UnixMilli() {
 			continue
 		}
-		s.hasGiven = true
+		s.hasDelivered = true
 		if !s.yield(ConsumedEvent{
 			Lane: lane, Offset: offset, HLC: batch.GetHlc(), Time: event.Time, Key: event.Key, Value: event.Value, Headers: event.Headers,
 		}, nil) {
-			s.isOver = true
+			s.isStopped = true
 			return nil
 		}
 	}

@@ -1,3 +1,5 @@
+// Loads the named cluster configurations that `meridian context` saves.
+
 package meridian
 
 import (
@@ -14,13 +16,13 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// contexts is the file of `meridian context`: clusters by name, and which of them is in use.
+// contexts is the file that `meridian context` manages: named clusters, and the name of the current one.
 type contexts struct {
 	Current  string                  `toml:"current"`
 	Contexts map[string]savedContext `toml:"contexts"`
 }
 
-// savedContext is a cluster, and how to come in there.
+// savedContext is a cluster's address and the credentials for it.
 type savedContext struct {
 	Cluster   string   `toml:"cluster"`
 	Endpoints []string `toml:"endpoints"`
@@ -29,11 +31,11 @@ type savedContext struct {
 	credentialFiles
 }
 
-func (c savedContext) names() named {
+func (c savedContext) source() clusterSource {
 	if c.Cluster != "" {
-		return named{cluster: c.Cluster}
+		return clusterSource{cluster: c.Cluster}
 	}
-	return named{endpoints: c.Endpoints}
+	return clusterSource{endpoints: c.Endpoints}
 }
 
 func (c savedContext) credentials() credentials {
@@ -44,26 +46,26 @@ func (c contexts) get(name string) (*savedContext, error) {
 	if found, ok := c.Contexts[name]; ok {
 		return &found, nil
 	}
-	there := "none"
+	available := "none"
 	if len(c.Contexts) > 0 {
-		there = strings.Join(slices.Sorted(maps.Keys(c.Contexts)), ", ")
+		available = strings.Join(slices.Sorted(maps.Keys(c.Contexts)), ", ")
 	}
-	return nil, badSettings("context %s does not exist; available contexts: %s (create one with `meridian context add`)", name, there)
+	return nil, settingsError("context %s does not exist; available contexts: %s (create one with `meridian context add`)", name, available)
 }
 
-// loadContexts reads this user's contexts. No file is as good as an empty one.
-func loadContexts(variable func(string) string) (contexts, error) {
-	// XDG: a path that is not absolute is none.
-	folder := variable("XDG_CONFIG_HOME")
-	if !filepath.IsAbs(folder) {
-		home := variable("HOME")
+// loadContexts reads the user's contexts. A missing file counts as empty.
+func loadContexts(getenv func(string) string) (contexts, error) {
+	// The XDG specification says to ignore relative paths.
+	dir := getenv("XDG_CONFIG_HOME")
+	if !filepath.IsAbs(dir) {
+		home := getenv("HOME")
 		if !filepath.IsAbs(home) {
 			return contexts{}, nil
 		}
-		folder = filepath.Join(home, ".config")
+		dir = filepath.Join(home, ".config")
 	}
-	path := filepath.Join(folder, "meridian", "contexts.toml")
-	text, err := readPrivate(path)
+	path := filepath.Join(dir, "meridian", "contexts.toml")
+	text, err := readPrivateFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return contexts{}, nil
 	}
@@ -71,45 +73,45 @@ func loadContexts(variable func(string) string) (contexts, error) {
 		return contexts{}, err
 	}
 	var all contexts
-	known, err := toml.Decode(text, &all)
+	meta, err := toml.Decode(text, &all)
 	if err != nil {
-		return contexts{}, badSettings("%s: %v", path, err)
+		return contexts{}, settingsError("%s: %v", path, err)
 	}
-	// What is misspelt would say nothing.
-	if unknown := known.Undecoded(); len(unknown) > 0 {
-		return contexts{}, badSettings("%s: unknown key %s", path, unknown[0])
+	// Reject unknown keys, so that a typo is not silently ignored.
+	if unknown := meta.Undecoded(); len(unknown) > 0 {
+		return contexts{}, settingsError("%s: unknown key %s", path, unknown[0])
 	}
 	return all, nil
 }
 
-// readPrivate reads a file that nobody else can read.
-func readPrivate(path string) (string, error) {
-	about, err := os.Stat(path)
+// readPrivateFile reads a file, and fails if other users have access to it.
+func readPrivateFile(path string) (string, error) {
+	info, err := os.Stat(path)
 	if err != nil {
-		return "", badFile(path, err)
+		return "", fileError(path, err)
 	}
-	if isExposed(path, about) {
-		return "", badSettings("%s is readable by other users (mode %03o); run chmod 600 %s", path, about.Mode().Perm(), path)
+	if isExposed(path, info) {
+		return "", settingsError("%s is readable by other users (mode %03o); run chmod 600 %s", path, info.Mode().Perm(), path)
 	}
 	bytes, err := os.ReadFile(path)
 	if err != nil {
-		return "", badFile(path, err)
+		return "", fileError(path, err)
 	}
-	return textOf(bytes), nil
+	return decodeText(bytes), nil
 }
 
-func badFile(path string, err error) *Error {
+func fileError(path string, err error) *Error {
 	var inner *fs.PathError
 	if errors.As(err, &inner) {
 		err = inner.Err
 	}
-	e := badSettings("%s: %v", path, err)
+	e := settingsError("%s: %v", path, err)
 	e.cause = err
 	return e
 }
 
-// textOf leaves out the mark that editors put first, and reads UTF-16 where that says so.
-func textOf(bytes []byte) string {
+// decodeText strips a byte order mark, and decodes UTF-16 if the mark indicates it.
+func decodeText(bytes []byte) string {
 	text, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), bytes)
 	if err != nil {
 		return string(bytes)

@@ -1,6 +1,6 @@
 package meridian
 
-// credentialFiles are named by contexts and by a cluster.json.
+// credentialFiles holds the credential paths of a context or a cluster.json.
 type credentialFiles struct {
 	CA         string `toml:"tls_ca" json:"tls_ca"`
 	Cert       string `toml:"tls_cert" json:"tls_cert"`
@@ -8,61 +8,61 @@ type credentialFiles struct {
 	APIKeyFile string `toml:"api_key_file" json:"api_key_file"`
 }
 
-// credentials are what a client shows, and whom it trusts.
+// credentials holds the client's identity (API key or certificate) and the CA that it trusts.
 type credentials struct {
 	credentialFiles
 	apiKey string
-	// Of which of the two ways to say a key both are set, to say so once it matters.
-	both string
+	// Names of the two API key variables if both are set. The conflict is reported only if these credentials are used.
+	conflictingVars string
 }
 
 func (s Settings) credentials() (credentials, error) {
-	own := credentials{
+	explicit := credentials{
 		credentialFiles: credentialFiles{CA: s.CAFile, Cert: s.CertFile, Key: s.KeyFile, APIKeyFile: s.APIKeyFile},
 		apiKey:          s.APIKey,
 	}
 	if s.CertFile == "" && s.KeyFile != "" {
-		return own, badSettings("KeyFile is set and CertFile is not: set both, or neither")
+		return explicit, settingsError("KeyFile is set and CertFile is not: set both, or neither")
 	}
 	if s.APIKey != "" && s.APIKeyFile != "" {
-		return own, badSettings("APIKey and APIKeyFile are both set; set only one of them")
+		return explicit, settingsError("APIKey and APIKeyFile are both set; set only one of them")
 	}
-	return own, nil
+	return explicit, nil
 }
 
-func credentialsOfEnvironment(variable func(string) string) (credentials, error) {
-	of := credentials{
+func credentialsFromEnv(getenv func(string) string) (credentials, error) {
+	fromEnv := credentials{
 		credentialFiles: credentialFiles{
-			CA:         variable("MERIDIAN_TLS_CA"),
-			Cert:       variable("MERIDIAN_TLS_CERT"),
-			Key:        variable("MERIDIAN_TLS_KEY"),
-			APIKeyFile: variable(keyFileVariable),
+			CA:         getenv("MERIDIAN_TLS_CA"),
+			Cert:       getenv("MERIDIAN_TLS_CERT"),
+			Key:        getenv("MERIDIAN_TLS_KEY"),
+			APIKeyFile: getenv(apiKeyFileEnv),
 		},
-		apiKey: variable(keyVariable),
+		apiKey: getenv(apiKeyEnv),
 	}
-	if of.Cert == "" && of.Key != "" {
-		return of, badSettings("MERIDIAN_TLS_KEY is set and MERIDIAN_TLS_CERT is not: set both, or neither")
+	if fromEnv.Cert == "" && fromEnv.Key != "" {
+		return fromEnv, settingsError("MERIDIAN_TLS_KEY is set and MERIDIAN_TLS_CERT is not: set both, or neither")
 	}
-	if of.apiKey != "" && of.APIKeyFile != "" {
-		of.both = keyVariable + " and " + keyFileVariable
+	if fromEnv.apiKey != "" && fromEnv.APIKeyFile != "" {
+		fromEnv.conflictingVars = apiKeyEnv + " and " + apiKeyFileEnv
 	}
-	return of, nil
+	return fromEnv, nil
 }
 
-func (c credentials) nameSomebody() bool { return c.Cert != "" || c.APIKeyFile != "" || c.apiKey != "" }
+func (c credentials) hasIdentity() bool { return c.Cert != "" || c.APIKeyFile != "" || c.apiKey != "" }
 
-func (c credentials) areForTLS() bool { return c.CA != "" || c.Cert != "" }
+func (c credentials) requireTLS() bool { return c.CA != "" || c.Cert != "" }
 
-// or gives these, and where they say nothing, the others. Who calls is one thing, by certificate or key: whoever shows the certificate
-// of one is not taken for the other, whose key was named before.
-func (c credentials) or(other credentials) credentials {
-	who := c
-	if !c.nameSomebody() {
-		who = other
+// withFallback fills in a missing identity or CA from other. Certificate and API key are taken together, so that one principal's
+// certificate is never combined with another's key.
+func (c credentials) withFallback(other credentials) credentials {
+	merged := c
+	if !c.hasIdentity() {
+		merged = other
 	}
-	who.CA = c.CA
-	if who.CA == "" {
-		who.CA = other.CA
+	merged.CA = c.CA
+	if merged.CA == "" {
+		merged.CA = other.CA
 	}
-	return who
+	return merged
 }

@@ -14,11 +14,11 @@ import (
 // --print-cursor` prints, and is valid in every region. The empty string means no position.
 type Cursor string
 
-var cursorText = base64.RawURLEncoding
+var cursorEncoding = base64.RawURLEncoding
 
 // Bytes returns the binary form of the cursor, for use in gRPC requests.
 func (c Cursor) Bytes() ([]byte, error) {
-	bytes, err := cursorText.DecodeString(string(c))
+	bytes, err := cursorEncoding.DecodeString(string(c))
 	if err == nil {
 		_, err = readPosition(bytes)
 	}
@@ -30,7 +30,7 @@ func (c Cursor) Bytes() ([]byte, error) {
 
 // CursorOf validates a binary cursor from a gRPC response and returns its text form.
 func CursorOf(bytes []byte) (Cursor, error) {
-	cursor := Cursor(cursorText.EncodeToString(bytes))
+	cursor := Cursor(cursorEncoding.EncodeToString(bytes))
 	if _, err := cursor.Bytes(); err != nil {
 		return "", err
 	}
@@ -39,12 +39,12 @@ func CursorOf(bytes []byte) (Cursor, error) {
 
 // IsAtStart reports whether no event precedes the cursor. It returns true for the empty cursor and false for a corrupt one.
 func (c Cursor) IsAtStart() bool {
-	bytes, _ := cursorText.DecodeString(string(c))
-	at, err := readPosition(bytes)
+	bytes, _ := cursorEncoding.DecodeString(string(c))
+	pos, err := readPosition(bytes)
 	if err != nil {
 		return c == ""
 	}
-	for _, next := range at.next {
+	for _, next := range pos.next {
 		if next > 0 {
 			return false
 		}
@@ -52,31 +52,31 @@ func (c Cursor) IsAtStart() bool {
 	return true
 }
 
-type lanePlace struct {
+type laneKey struct {
 	origin    Origin
 	partition uint32
 }
 
-// position is a cursor that moves: the next offset to read of each lane. How it is written is drawn in services/common/types/src/cursor.rs.
+// position is a decoded, mutable cursor: the next offset to read in each lane. services/common/types/src/cursor.rs defines the encoding.
 type position struct {
 	stream uint64
-	next   map[lanePlace]uint64
+	next   map[laneKey]uint64
 }
 
 const (
-	positionVersion = 1
-	positionHead    = 13
-	positionEntry   = 16
-	positionSum     = 8
+	positionVersion       = 1
+	positionHeaderBytes   = 13
+	positionEntryBytes    = 16
+	positionChecksumBytes = 8
 )
 
 func (o Origin) number() uint32 { return uint32(o.Region)<<16 | uint32(o.Incarnation) }
 
 func (p *position) bytes() []byte {
-	lanes := slices.SortedFunc(maps.Keys(p.next), func(a, b lanePlace) int {
+	lanes := slices.SortedFunc(maps.Keys(p.next), func(a, b laneKey) int {
 		return cmp.Or(cmp.Compare(a.origin.number(), b.origin.number()), cmp.Compare(a.partition, b.partition))
 	})
-	bytes := make([]byte, 0, positionHead+positionEntry*len(lanes)+positionSum)
+	bytes := make([]byte, 0, positionHeaderBytes+positionEntryBytes*len(lanes)+positionChecksumBytes)
 	bytes = append(bytes, positionVersion)
 	bytes = binary.LittleEndian.AppendUint64(bytes, p.stream)
 	bytes = binary.LittleEndian.AppendUint32(bytes, uint32(len(lanes)))
@@ -88,21 +88,21 @@ func (p *position) bytes() []byte {
 	return binary.LittleEndian.AppendUint64(bytes, xxhash.Sum64(bytes))
 }
 
-func (p *position) cursor() Cursor { return Cursor(cursorText.EncodeToString(p.bytes())) }
+func (p *position) cursor() Cursor { return Cursor(cursorEncoding.EncodeToString(p.bytes())) }
 
 func readPosition(bytes []byte) (*position, error) {
-	if len(bytes) < positionHead+positionSum || bytes[0] != positionVersion {
+	if len(bytes) < positionHeaderBytes+positionChecksumBytes || bytes[0] != positionVersion {
 		return nil, protocolError("the cursor is truncated or has an unsupported version")
 	}
-	body, sum := bytes[:len(bytes)-positionSum], bytes[len(bytes)-positionSum:]
+	body, sum := bytes[:len(bytes)-positionChecksumBytes], bytes[len(bytes)-positionChecksumBytes:]
 	count := int(binary.LittleEndian.Uint32(body[9:]))
-	if xxhash.Sum64(body) != binary.LittleEndian.Uint64(sum) || len(body) != positionHead+count*positionEntry {
+	if xxhash.Sum64(body) != binary.LittleEndian.Uint64(sum) || len(body) != positionHeaderBytes+count*positionEntryBytes {
 		return nil, protocolError("the cursor has a wrong checksum or length")
 	}
-	p := &position{stream: binary.LittleEndian.Uint64(body[1:]), next: make(map[lanePlace]uint64, count)}
-	for entry := range slices.Chunk(body[positionHead:], positionEntry) {
+	p := &position{stream: binary.LittleEndian.Uint64(body[1:]), next: make(map[laneKey]uint64, count)}
+	for entry := range slices.Chunk(body[positionHeaderBytes:], positionEntryBytes) {
 		origin := binary.LittleEndian.Uint32(entry)
-		lane := lanePlace{Origin{Region: uint16(origin >> 16), Incarnation: uint16(origin)}, binary.LittleEndian.Uint32(entry[4:])}
+		lane := laneKey{Origin{Region: uint16(origin >> 16), Incarnation: uint16(origin)}, binary.LittleEndian.Uint32(entry[4:])}
 		p.next[lane] = binary.LittleEndian.Uint64(entry[8:])
 	}
 	return p, nil

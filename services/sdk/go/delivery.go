@@ -39,21 +39,21 @@ func (e *PublishError) Unwrap() error { return e.Err }
 // ErrPublisherClosed is the error of events that were still unacknowledged when the publisher was closed.
 var ErrPublisherClosed = errors.New("the publisher was closed")
 
-func abandoned(earlier error) error {
+func abandonedError(earlier error) error {
 	return fmt.Errorf("not published, because an earlier event of the same partition failed: %w", earlier)
 }
 
-// receipt is what the events of one batch share: their outcome.
+// receipt is the outcome shared by the events of one batch.
 type receipt struct {
 	settled chan struct{}
-	// Of the first event.
+	// Acknowledgement of the batch's first event.
 	ack Ack
 	err error
-	// The events are in other batches now.
-	elsewhere []Delivery
-	// Where err is set: whose they are, and who was told of it.
-	publisher *Publisher
-	telling   telling
+	// The new delivery of each event, if the batch was repartitioned.
+	movedTo []Delivery
+	// Set together with err, to track which failures the application has seen.
+	publisher   *Publisher
+	reportState reportState
 }
 
 func newReceipt() *receipt { return &receipt{settled: make(chan struct{})} }
@@ -77,12 +77,12 @@ func (d Delivery) Wait(ctx context.Context) (Ack, error) {
 				return Ack{}, ctx.Err()
 			}
 		}
-		if d.receipt.elsewhere != nil {
-			d = d.receipt.elsewhere[d.index]
+		if d.receipt.movedTo != nil {
+			d = d.receipt.movedTo[d.index]
 			continue
 		}
 		if d.receipt.err != nil {
-			d.receipt.publisher.hasTold(d)
+			d.receipt.publisher.markReported(d)
 			return Ack{}, d.receipt.err
 		}
 		ack := d.receipt.ack

@@ -1,3 +1,5 @@
+// Discovers the other nodes of a region from a configured node.
+
 package meridian
 
 import (
@@ -11,74 +13,74 @@ import (
 )
 
 const (
-	// Between two questions which nodes there are.
-	learnEvery = time.Minute
-	// How long an address that was learned is tried.
-	tryWithin = 2 * time.Second
+	// Minimum interval between two node discoveries.
+	discoveryInterval = time.Minute
+	// Timeout for checking a discovered address.
+	addressProbeTimeout = 2 * time.Second
 )
 
-// learn asks a node, in the background and not too often, which others its region has.
-func (c *Client) learn(from *node) {
-	c.learning.Lock()
-	defer c.learning.Unlock()
-	if c.ctx.Err() != nil || time.Since(c.learned) < learnEvery {
+// startDiscovery asks a node in the background for the other nodes of its region, at most once per discoveryInterval.
+func (c *Client) startDiscovery(from *node) {
+	c.discoveryMu.Lock()
+	defer c.discoveryMu.Unlock()
+	if c.ctx.Err() != nil || time.Since(c.lastDiscovery) < discoveryInterval {
 		return
 	}
-	c.learned = time.Now()
-	c.tasks.Go(func() { c.learnFrom(c.ctx, from) })
+	c.lastDiscovery = time.Now()
+	c.tasks.Go(func() { c.discoverNodes(c.ctx, from) })
 }
 
-// ask has a node say which one it is, and of which region.
-func (c *Client) ask(ctx context.Context, at *node) (*meridianv1.GetTopologyResponse, error) {
-	connection, err := c.connection(at)
+// fetchTopology requests the topology from a node, and records the node's ID and region.
+func (c *Client) fetchTopology(ctx context.Context, target *node) (*meridianv1.GetTopologyResponse, error) {
+	connection, err := c.connection(target)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	told, err := meridianv1.NewClusterServiceClient(connection).GetTopology(ctx, &meridianv1.GetTopologyRequest{})
+	topology, err := meridianv1.NewClusterServiceClient(connection).GetTopology(ctx, &meridianv1.GetTopologyRequest{})
 	if err == nil {
-		c.nodes.place(at, told)
+		c.nodes.recordTopology(target, topology)
 	}
-	return told, err
+	return topology, err
 }
 
-// regionOf is the region of a node, which is asked where nobody has said it. It may have no name for it.
-func (c *Client) regionOf(ctx context.Context, at *node) (string, error) {
-	region, isPlaced := c.nodes.regionOf(at)
-	if isPlaced {
+// regionOf returns a node's region, asking the node if necessary. The region's name may be empty.
+func (c *Client) regionOf(ctx context.Context, target *node) (string, error) {
+	region, hasKnownRegion := c.nodes.regionOf(target)
+	if hasKnownRegion {
 		return region, nil
 	}
-	if _, err := c.ask(ctx, at); err != nil {
+	if _, err := c.fetchTopology(ctx, target); err != nil {
 		return "", err
 	}
-	region, _ = c.nodes.regionOf(at)
+	region, _ = c.nodes.regionOf(target)
 	return region, nil
 }
 
-func (c *Client) learnFrom(ctx context.Context, from *node) {
-	told, err := c.ask(ctx, from)
+func (c *Client) discoverNodes(ctx context.Context, from *node) {
+	topology, err := c.fetchTopology(ctx, from)
 	if err != nil {
-		slog.Debug("failed to discover other nodes", "endpoint", from.place.String(), "error", err)
+		slog.Debug("failed to discover other nodes", "endpoint", from.endpoint.String(), "error", err)
 		return
 	}
 	region, _ := c.nodes.regionOf(from)
-	for _, row := range told.GetNodes() {
-		if row.GetRegion() != told.GetRegion() || row.GetId() == told.GetNode() {
+	for _, row := range topology.GetNodes() {
+		if row.GetRegion() != topology.GetRegion() || row.GetId() == topology.GetNode() {
 			continue
 		}
-		// Dialled as the one that was given, so that a key which is meant for TLS never goes without.
-		other := &node{place: place{address: addressOf(row), isTLS: from.isTLS}, region: region, id: row.GetId(), learned: true}
-		if !c.nodes.has(other) && c.leadsTo(ctx, other, told.GetClusterUuid()) {
+		// Inherit TLS from the configured endpoint, so that an API key meant for TLS is never sent in plaintext.
+		other := &node{endpoint: endpoint{address: addressOf(row), isTLS: from.isTLS}, region: region, id: row.GetId(), isDiscovered: true}
+		if !c.nodes.has(other) && c.isReachable(ctx, other, topology.GetClusterUuid()) {
 			c.nodes.add(other)
 		}
 	}
 	c.nodes.mu.Lock()
 	defer c.nodes.mu.Unlock()
-	c.nodes.told[region] = true
+	c.nodes.discoveredRegions[region] = true
 }
 
-// addressOf is where a node says that clients find it.
+// addressOf returns a node's advertised client address as host:port.
 func addressOf(row *meridianv1.Node) string {
 	_, address, found := strings.Cut(row.GetEndpoint(), "://")
 	if !found {
@@ -87,17 +89,17 @@ func addressOf(row *meridianv1.Node) string {
 	return strings.TrimSuffix(address, "/")
 }
 
-// leadsTo finds out whether an advertised address leads to its node from here: behind a port mapping or a balancer it need not.
-func (c *Client) leadsTo(ctx context.Context, to *node, cluster string) bool {
-	connection, err := c.dialled(to.place, window)
+// isReachable reports whether an advertised address leads to the expected node. Behind a port mapping or load balancer it may not.
+func (c *Client) isReachable(ctx context.Context, to *node, cluster string) bool {
+	connection, err := c.newConnection(to.endpoint, windowBytes)
 	if err != nil {
 		return false
 	}
 	defer connection.Close()
-	ctx, cancel := context.WithTimeout(ctx, tryWithin)
+	ctx, cancel := context.WithTimeout(ctx, addressProbeTimeout)
 	defer cancel()
-	there, err := meridianv1.NewClusterServiceClient(connection).GetTopology(ctx, &meridianv1.GetTopologyRequest{})
-	return err == nil && there.GetNode() == to.id && there.GetClusterUuid() == cluster
+	topology, err := meridianv1.NewClusterServiceClient(connection).GetTopology(ctx, &meridianv1.GetTopologyRequest{})
+	return err == nil && topology.GetNode() == to.id && topology.GetClusterUuid() == cluster
 }
 
 func (n *nodes) has(other *node) bool {

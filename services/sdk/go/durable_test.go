@@ -6,12 +6,12 @@ import (
 	"time"
 )
 
-// An event is stored here first, and says so; who waits on asks again until the others have it, or the time has passed.
-func TestOtherRegions(t *testing.T) {
-	node := newCalmNode(1, "us")
+// The acknowledgement lists only the origin. AwaitDurable then polls until other regions have the event or the timeout expires.
+func TestAwaitDurableWaitsForOtherRegions(t *testing.T) {
+	node := newReliableNode(1, "us")
 	node.mirroredAfter = 2
 	endpoint, _ := node.serve(t)
-	client := connected(t, Settings{Endpoints: []string{endpoint}})
+	client := mustConnect(t, Settings{Endpoints: []string{endpoint}})
 	publisher, err := client.NewPublisher(t.Context(), "s", PublisherOptions{Regions: 3, RegionsWithin: time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
@@ -21,12 +21,12 @@ func TestOtherRegions(t *testing.T) {
 		t.Fatalf("%+v, %v", ack, err)
 	}
 	regions, err := client.AwaitDurable(t.Context(), "s", &ack, 2, time.Minute)
-	if err != nil || !slices.Equal(regions, []string{"us", "eu"}) || node.awaited != 3 {
-		t.Fatalf("%v after %d questions, %v", regions, node.awaited, err)
+	if err != nil || !slices.Equal(regions, []string{"us", "eu"}) || node.awaitCalls != 3 {
+		t.Fatalf("%v after %d calls, %v", regions, node.awaitCalls, err)
 	}
-	begun := time.Now()
+	startedAt := time.Now()
 	regions, err = client.AwaitDurable(t.Context(), "s", &ack, 3, 20*time.Millisecond)
-	if err != nil || len(regions) != 2 || time.Since(begun) < 20*time.Millisecond {
-		t.Fatalf("%v after %v, %v", regions, time.Since(begun), err)
+	if err != nil || len(regions) != 2 || time.Since(startedAt) < 20*time.Millisecond {
+		t.Fatalf("%v after %v, %v", regions, time.Since(startedAt), err)
 	}
 }

@@ -1,3 +1,5 @@
+// Defines the client's error type, and converts and classifies gRPC errors.
+
 package meridian
 
 import (
@@ -30,11 +32,11 @@ const (
 )
 
 const (
-	// Of every google.rpc.ErrorInfo of Meridian.
-	domain = "meridian"
-	// The metadata that names a request, and what it is called in Error.Details.
-	requestIDKey = "x-request-id"
-	requestID    = "request_id"
+	// Domain of every google.rpc.ErrorInfo that Meridian returns.
+	errorDomain = "meridian"
+	// Key of the request ID in gRPC metadata, and in Error.Details.
+	requestIDKey    = "x-request-id"
+	requestIDDetail = "request_id"
 )
 
 // Error is an error returned by a node or detected by the client. Use [errors.As] to get it. It is also a gRPC status.
@@ -62,7 +64,7 @@ func (e *Error) Unwrap() error { return e.cause }
 // GRPCStatus returns the error as a gRPC status, including the node's error details.
 func (e *Error) GRPCStatus() *status.Status {
 	plain := status.New(e.Code, e.Message)
-	full, err := plain.WithDetails(&errdetails.ErrorInfo{Reason: e.Reason, Domain: domain, Metadata: e.Details})
+	full, err := plain.WithDetails(&errdetails.ErrorInfo{Reason: e.Reason, Domain: errorDomain, Metadata: e.Details})
 	if err != nil {
 		return plain
 	}
@@ -83,22 +85,22 @@ func ReasonOf(err error) string {
 	return ""
 }
 
-func badSettings(format string, values ...any) *Error {
+func settingsError(format string, values ...any) *Error {
 	return &Error{Reason: ReasonBadSettings, Message: fmt.Sprintf(format, values...), Code: codes.InvalidArgument}
 }
 
-// errorOf reads what a call came to.
+// errorOf converts a gRPC error and its trailer to an *Error.
 func errorOf(err error, trailer metadata.MD) *Error {
 	var known *Error
 	if errors.As(err, &known) {
 		return known
 	}
-	given := status.Convert(err)
-	e := &Error{Message: given.Message(), Code: given.Code()}
-	for _, detail := range given.Details() {
+	grpcStatus := status.Convert(err)
+	e := &Error{Message: grpcStatus.Message(), Code: grpcStatus.Code()}
+	for _, detail := range grpcStatus.Details() {
 		switch detail := detail.(type) {
 		case *errdetails.ErrorInfo:
-			if detail.GetDomain() == domain {
+			if detail.GetDomain() == errorDomain {
 				e.Reason, e.Details = detail.GetReason(), maps.Clone(detail.GetMetadata())
 			}
 		case *errdetails.RetryInfo:
@@ -109,16 +111,16 @@ func errorOf(err error, trailer metadata.MD) *Error {
 		if e.Details == nil {
 			e.Details = map[string]string{}
 		}
-		e.Details[requestID] = ids[0]
+		e.Details[requestIDDetail] = ids[0]
 	}
 	e.Advice = advice[e.Reason]
 	if e.Reason == "" {
-		e.nameOwn()
+		e.classifyLocal()
 	}
 	return e
 }
 
-// errorOfMessage reads an error inside a stream of answers.
+// errorOfMessage converts an error embedded in a streaming response.
 func errorOfMessage(message *meridianv1.Error) *Error {
 	return &Error{
 		Reason:     message.GetReason(),
@@ -130,29 +132,30 @@ func errorOfMessage(message *meridianv1.Error) *Error {
 	}
 }
 
-// nameOwn says what it means that no node of Meridian has said anything. gRPC keeps of a connection's errors the text alone.
-func (e *Error) nameOwn() {
-	says := func(text string) bool { return strings.Contains(e.Message, text) }
+// classifyLocal sets the reason and advice of an error that did not come from a node. It matches on the message, because gRPC keeps only
+// the text of connection errors.
+func (e *Error) classifyLocal() {
+	contains := func(text string) bool { return strings.Contains(e.Message, text) }
 	switch {
 	case e.Code == codes.Unimplemented:
 		e.Reason, e.Advice = ReasonForeign, "Check that the endpoint is a Meridian client listener. A node that is older than this client may not support this call."
-	case says("looked like an HTTP/1.1"), says("looks like an HTTP/1.1"):
+	case contains("looked like an HTTP/1.1"), contains("looks like an HTTP/1.1"):
 		e.Reason, e.Advice = ReasonUntrusted, "This port does not serve gRPC. Use the node's client listener (port 7401 by default)."
-	case says("first record does not look like a TLS handshake"):
+	case contains("first record does not look like a TLS handshake"):
 		e.Reason, e.Advice = ReasonUntrusted, "This port does not use TLS. Use http:// in the endpoint."
-	case says("unknown authority"):
+	case contains("unknown authority"):
 		e.Reason, e.Advice = ReasonUntrusted, "If the cluster uses a private CA, set Settings.CAFile or MERIDIAN_TLS_CA to the CA certificate."
-	case says("x509: "), says("tls: "):
+	case contains("x509: "), contains("tls: "):
 		e.Reason, e.Advice = ReasonUntrusted, "Fix the certificate named in the error, or connect with a hostname that the node's certificate lists."
-	case e.isPassing():
+	case e.isRetryable():
 		e.Reason, e.Advice = ReasonUnreachable, "Check that a node is running at that address and is ready."
 	default:
 		e.Reason, e.Advice = ReasonForeign, "Check that the endpoint is a Meridian client listener, and check any proxy or load balancer in front of it."
 	}
 }
 
-// isPassing says whether the same request may succeed later, or at another node.
-func (e *Error) isPassing() bool {
+// isRetryable reports whether the same request may succeed later, or on another node.
+func (e *Error) isRetryable() bool {
 	if e == errClosed {
 		return false
 	}
@@ -160,69 +163,68 @@ func (e *Error) isPassing() bool {
 	case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded:
 		return true
 	case codes.Unknown, codes.Internal, codes.Canceled:
-		// What the transport makes of a connection that breaks depends on when it breaks.
-		return e.isOwn() && e.Reason != ReasonForeign
+		// gRPC reports a broken connection with any of these codes, depending on when it breaks.
+		return e.isLocal() && e.Reason != ReasonForeign
 	default:
 		return false
 	}
 }
 
-// isOwn says that no node of Meridian said this.
-func (e *Error) isOwn() bool {
+// isLocal reports whether the error came from the client or the transport rather than from a node.
+func (e *Error) isLocal() bool {
 	return e.Reason == "" || e.Reason == ReasonUnreachable || e.Reason == ReasonUntrusted || e.Reason == ReasonForeign
 }
 
-// unreachable is what a caller gets whose patience is over.
-func unreachable(names string, waited time.Duration, last *Error) *Error {
+// unreachableError is returned when the retry timeout expires.
+func unreachableError(names string, waited time.Duration, last *Error) *Error {
 	return &Error{
 		Reason:     ReasonUnreachable,
-		Message:    fmt.Sprintf("request to %s failed after retrying for %.1f s (last error: %s)", names, waited.Seconds(), lastText(last)),
-		Advice:     adviceAfter(last),
+		Message:    fmt.Sprintf("request to %s failed after retrying for %.1f s (last error: %s)", names, waited.Seconds(), describeError(last)),
+		Advice:     adviceFor(last),
 		RetryAfter: retryAfter(last),
 		Code:       codes.Unavailable,
 	}
 }
 
-// ended is what a caller gets whose context is over: the context's own error. Only where the time was not enough because nodes failed
-// is that to be said.
-func ended(ctx context.Context, names string, last *Error) error {
+// contextError wraps the error of a context that has ended. It blames the nodes only if the deadline expired after a failed attempt.
+func contextError(ctx context.Context, names string, last *Error) error {
 	cause := ctx.Err()
 	message := fmt.Sprintf("%v while waiting for %s", cause, names)
 	switch {
 	case !errors.Is(cause, context.DeadlineExceeded):
-		return &endedError{message, codes.Canceled, cause}
+		return &contextStatusError{message, codes.Canceled, cause}
 	case last == nil:
-		return &endedError{message, codes.DeadlineExceeded, cause}
+		return &contextStatusError{message, codes.DeadlineExceeded, cause}
 	}
 	message += fmt.Sprintf(" (last error: %s)", last.Error())
-	return &Error{Reason: ReasonUnreachable, Message: message, Advice: adviceAfter(last), Code: codes.DeadlineExceeded, cause: cause}
+	return &Error{Reason: ReasonUnreachable, Message: message, Advice: adviceFor(last), Code: codes.DeadlineExceeded, cause: cause}
 }
 
-// endedError is a context's error that is a gRPC status too, as callers of generated clients expect.
-type endedError struct {
+// contextStatusError is a context's error that is also a gRPC status, as callers of generated clients expect.
+type contextStatusError struct {
 	message string
 	code    codes.Code
 	cause   error
 }
 
-func (e *endedError) Error() string { return e.message }
+func (e *contextStatusError) Error() string { return e.message }
 
-func (e *endedError) Unwrap() error { return e.cause }
+func (e *contextStatusError) Unwrap() error { return e.cause }
 
-// GRPCStatus is what gRPC itself would have given.
-func (e *endedError) GRPCStatus() *status.Status { return status.New(e.code, e.message) }
+// GRPCStatus returns the status code that gRPC itself uses for the context's error.
+func (e *contextStatusError) GRPCStatus() *status.Status { return status.New(e.code, e.message) }
 
-func lastText(last *Error) string {
+func describeError(last *Error) string {
 	if last == nil {
 		return "no response"
 	}
-	if last.isOwn() {
+	if last.isLocal() {
 		return last.Message
 	}
 	return last.Error()
 }
 
-func adviceAfter(last *Error) string {
+func adviceFor(last *Error) string {
 	if last == nil || last.Advice == "" {
 		return "Check that a node is running at that address and is ready."
 	}

@@ -1,3 +1,5 @@
+// Defines events and lanes, and validates an event before it is published.
+
 package meridian
 
 import (
@@ -11,13 +13,13 @@ import (
 )
 
 const (
-	// The largest event: key, value and headers together. A stream's label may allow more, up to what fits a batch.
-	eventBytes      = 1 << 20
-	largeEventBytes = batchBytes - 16<<10
-	eventBytesLabel = "kafka.max.message.bytes"
-	// The most headers of an event, and the latest time, in milliseconds since 1970.
-	mostHeaders = 1024
-	latestTime  = 1<<48 - 1
+	// Size limit of an event's key, value and headers together. A stream's label can raise it, up to what fits in a batch.
+	defaultMaxEventBytes = 1 << 20
+	maxEventBytes        = maxBatchBytes - 16<<10
+	eventBytesLabel      = "kafka.max.message.bytes"
+	// Maximum number of headers in an event, and the highest timestamp in Unix milliseconds.
+	maxHeaders     = 1024
+	maxTimestampMs = 1<<48 - 1
 )
 
 // Header is an event header. Headers keep their order. Use the header `traceparent` for a W3C trace context.
@@ -48,33 +50,33 @@ func (e *Event) bytes() int {
 	return sum
 }
 
-// eventBytesOf is the largest event that a stream with these labels takes.
-func eventBytesOf(labels map[string]string) int {
+// eventSizeLimit returns the maximum event size of a stream with these labels.
+func eventSizeLimit(labels map[string]string) int {
 	bytes, err := strconv.ParseUint(labels[eventBytesLabel], 10, 64)
 	if err != nil {
-		return eventBytes
+		return defaultMaxEventBytes
 	}
-	return int(min(max(bytes, eventBytes), largeEventBytes))
+	return int(min(max(bytes, defaultMaxEventBytes), maxEventBytes))
 }
 
-func (e *Event) check(most int) *Error {
-	if bytes := e.bytes(); bytes > most {
+func (e *Event) check(limit int) *Error {
+	if bytes := e.bytes(); bytes > limit {
 		return &Error{
 			Reason:  ReasonEventTooLarge,
-			Message: fmt.Sprintf("the event is %d bytes; the limit is %d", bytes, most),
+			Message: fmt.Sprintf("the event is %d bytes; the limit is %d", bytes, limit),
 			Advice:  advice[ReasonEventTooLarge],
 			Code:    codes.InvalidArgument,
 		}
 	}
-	// A node would refuse all that is in its batch.
-	refuse := func(format string, values ...any) *Error {
+	// Check these limits here, because a node would reject the event's whole batch.
+	reject := func(format string, values ...any) *Error {
 		return &Error{Reason: ReasonInvalidArgument, Message: fmt.Sprintf(format, values...), Advice: advice[ReasonInvalidArgument], Code: codes.InvalidArgument}
 	}
-	if len(e.Headers) > mostHeaders {
-		return refuse("the event has %d headers; the limit is %d", len(e.Headers), mostHeaders)
+	if len(e.Headers) > maxHeaders {
+		return reject("the event has %d headers; the limit is %d", len(e.Headers), maxHeaders)
 	}
-	if at := e.Time.UnixMilli(); !e.Time.IsZero() && (at < 0 || at > latestTime) {
-		return refuse("invalid event time %s: the year must be between 1970 and 10889", e.Time)
+	if at := e.Time.UnixMilli(); !e.Time.IsZero() && (at < 0 || at > maxTimestampMs) {
+		return reject("invalid event time %s: the year must be between 1970 and 10889", e.Time)
 	}
 	return nil
 }

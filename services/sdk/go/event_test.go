@@ -2,15 +2,15 @@ package meridian
 
 import "testing"
 
-func TestAnEventMayBeAsLargeAsItsStreamTakesIt(t *testing.T) {
-	for label, most := range map[string]int{"": 1 << 20, "1000": 1 << 20, "5242880": 5 << 20, "10485760": 8<<20 - 16<<10} {
-		limit := eventBytesOf(map[string]string{eventBytesLabel: label})
-		fits, over := Event{Value: make([]byte, most)}, Event{Value: make([]byte, most+1)}
+func TestEventSizeLimitFollowsStreamLabel(t *testing.T) {
+	for label, want := range map[string]int{"": 1 << 20, "1000": 1 << 20, "5242880": 5 << 20, "10485760": 8<<20 - 16<<10} {
+		limit := eventSizeLimit(map[string]string{eventBytesLabel: label})
+		fits, over := Event{Value: make([]byte, want)}, Event{Value: make([]byte, want+1)}
 		if fits.check(limit) != nil || over.check(limit) == nil {
-			t.Errorf("with %q events of %d bytes are taken, and not of %d", label, limit, most)
+			t.Errorf("label %q: size limit is %d, want %d", label, limit, want)
 		}
-		if cost := costOf(&fits); cost > leastMemory {
-			t.Errorf("an event would wait for ever for %d bytes", cost)
+		if cost := costOf(&fits); cost > minMemoryBytes {
+			t.Errorf("event cost %d exceeds the minimum memory limit", cost)
 		}
 	}
 }

@@ -35,14 +35,14 @@ func ExampleConnect() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	answer, err := meridianv1.NewStreamServiceClient(client).CreateStream(ctx, &meridianv1.CreateStreamRequest{
+	response, err := meridianv1.NewStreamServiceClient(client).CreateStream(ctx, &meridianv1.CreateStreamRequest{
 		Stream:   name,
 		Settings: &meridianv1.StreamSettings{Partitions: 4},
 	})
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(answer.GetStream().GetName().GetStream(), answer.GetStream().GetSettings().GetPartitions())
+	fmt.Println(response.GetStream().GetName().GetStream(), response.GetStream().GetSettings().GetPartitions())
 	// Output: payments 4
 }
 
@@ -106,7 +106,7 @@ func ExampleConsumer_Events() {
 	publish(ctx, client, "clicks", "one", "two", "three")
 
 	var stored meridian.Cursor // empty the first time
-	read := func(most int) {
+	read := func(limit int) {
 		consumer, err := client.NewConsumer("clicks", meridian.ConsumerOptions{From: meridian.FromCursor(stored), UntilCaughtUp: true})
 		if err != nil {
 			log.Fatal(err)
@@ -118,7 +118,7 @@ func ExampleConsumer_Events() {
 			fmt.Println(string(event.Value))
 			// Store the cursor together with the result of processing the event.
 			stored = consumer.Cursor()
-			if most--; most == 0 {
+			if limit--; limit == 0 {
 				break
 			}
 		}
@@ -142,7 +142,7 @@ func ExampleGroupConsumer_Events() {
 	create(ctx, client, "invoices")
 	publish(ctx, client, "invoices", "one", "two", "three")
 
-	work := func(most int) {
+	work := func(limit int) {
 		consumer, err := client.NewGroupConsumer("invoices", "billing", meridian.GroupOptions{})
 		if err != nil {
 			log.Fatal(err)
@@ -152,7 +152,7 @@ func ExampleGroupConsumer_Events() {
 				log.Fatal(err)
 			}
 			fmt.Println(string(event.Value))
-			if most--; most == 0 {
+			if limit--; limit == 0 {
 				// An event counts as processed when the loop requests the next one, so commit the last event explicitly.
 				if err := consumer.CommitEvent(ctx, event); err != nil {
 					log.Fatal(err)
@@ -212,9 +212,9 @@ func ExampleError() {
 	defer client.Close()
 
 	_, err := client.NewPublisher(ctx, "no-such-stream", meridian.PublisherOptions{})
-	var refused *meridian.Error
-	if errors.As(err, &refused) && refused.Reason == meridian.ReasonStreamNotFound {
-		fmt.Println(refused.Advice)
+	var clientErr *meridian.Error
+	if errors.As(err, &clientErr) && clientErr.Reason == meridian.ReasonStreamNotFound {
+		fmt.Println(clientErr.Advice)
 	}
 	// Output: Create the stream, or correct its name. A new stream can take a moment to appear on all nodes.
 }

@@ -34,7 +34,7 @@ func AwaitReadable(ctx context.Context, client *Client, stream string) error {
 		}
 		isBehind := false
 		for lane, next := range end.next {
-			isBehind = isBehind || consumer.resume.at.next[lane] < next
+			isBehind = isBehind || consumer.progress.pos.next[lane] < next
 		}
 		if !isBehind {
 			return nil

@@ -1,3 +1,5 @@
+// Implements the public API and the event loop of a consumer group member.
+
 package meridian
 
 import (
@@ -19,9 +21,9 @@ import (
 )
 
 const (
-	defaultSession     = 10 * time.Second
-	defaultCommitEvery = 5 * time.Second
-	defaultMaxHandling = 5 * time.Minute
+	defaultSessionTimeout = 10 * time.Second
+	defaultCommitInterval = 5 * time.Second
+	defaultMaxHandling    = 5 * time.Minute
 )
 
 // GroupScope determines whether a consumer group is regional or global.
@@ -70,7 +72,7 @@ type GroupEvent struct {
 	// MayBeRepeated is true if the event may already have been processed, for example by a member that crashed or lost its partitions.
 	MayBeRepeated bool
 
-	of *heldPartition
+	partition *heldPartition
 }
 
 // LostError reports that a commit failed because the member no longer owns the partitions. Their uncommitted events are redelivered to
@@ -97,19 +99,19 @@ type GroupConsumer struct {
 	stalls  stallReporter
 	home    regionPin
 
-	// One commit at a time, so that none overtakes a later one.
+	// Lock that serialises commits, so that an older commit cannot overwrite a newer one.
 	committing chan struct{}
 	tasks      sync.WaitGroup
 
 	mu     sync.Mutex
 	member member
 	stream *meridianv1.StreamRef
-	// What ended the membership, until Events has given it.
+	// The error that ended the membership, kept until Events has yielded it.
 	failure  error
 	isClosed bool
-	// Ends its goroutines; nil: they do not run.
+	// Stops the heartbeat and auto-commit goroutines. Nil if they are not running.
 	stop context.CancelFunc
-	// Ends what is read or waited for, and the heartbeat that waits for news, once the member has changed.
+	// When the member's state changes, interrupt cancels the current read, and wake cancels the long-polling heartbeat.
 	interrupt, wake context.CancelFunc
 }
 
@@ -117,26 +119,26 @@ type GroupConsumer struct {
 // creates the group if it does not exist.
 func (c *Client) NewGroupConsumer(stream, group string, options GroupOptions) (*GroupConsumer, error) {
 	for _, setting := range []struct {
-		name           string
-		value          *time.Duration
-		normally       time.Duration
-		least, longest time.Duration
+		name            string
+		value           *time.Duration
+		defaultValue    time.Duration
+		lowest, highest time.Duration
 	}{
-		{"SessionTimeout", &options.SessionTimeout, defaultSession, time.Second, 30 * time.Minute},
-		{"CommitEvery", &options.CommitEvery, defaultCommitEvery, time.Millisecond, 24 * time.Hour},
+		{"SessionTimeout", &options.SessionTimeout, defaultSessionTimeout, time.Second, 30 * time.Minute},
+		{"CommitEvery", &options.CommitEvery, defaultCommitInterval, time.Millisecond, 24 * time.Hour},
 		{"MaxHandling", &options.MaxHandling, defaultMaxHandling, time.Millisecond, 365 * 24 * time.Hour},
 	} {
 		if *setting.value == 0 {
-			*setting.value = setting.normally
+			*setting.value = setting.defaultValue
 		}
-		if *setting.value < setting.least || *setting.value > setting.longest {
-			return nil, badSettings("invalid GroupOptions.%s %v: must be between %v and %v", setting.name, *setting.value, setting.least, setting.longest)
+		if *setting.value < setting.lowest || *setting.value > setting.highest {
+			return nil, settingsError("invalid GroupOptions.%s %v: must be between %v and %v", setting.name, *setting.value, setting.lowest, setting.highest)
 		}
 	}
 	if options.Scope < GroupScopeDefault || options.Scope > GroupScopeGlobal {
-		return nil, badSettings("invalid GroupOptions.Scope %d: use one of the GroupScope constants", options.Scope)
+		return nil, settingsError("invalid GroupOptions.Scope %d: use one of the GroupScope constants", options.Scope)
 	}
-	start, err := options.From.ofGroup()
+	start, err := options.From.groupStart()
 	if err != nil {
 		return nil, err
 	}
@@ -144,7 +146,7 @@ func (c *Client) NewGroupConsumer(stream, group string, options GroupOptions) (*
 	if err != nil {
 		return nil, err
 	}
-	// For people alone: none is no fault.
+	// The hostname is only informational, so an error is ignored.
 	host, _ := os.Hostname()
 	return &GroupConsumer{
 		client: c, name: stream, group: group, options: options, start: start, id: id.String(), host: host,
@@ -154,8 +156,8 @@ func (c *Client) NewGroupConsumer(stream, group string, options GroupOptions) (*
 	}, nil
 }
 
-// ofGroup is where a group begins. Nil: at the earliest event.
-func (s Start) ofGroup() (*meridianv1.GroupStart, error) {
+// groupStart converts the start position for a heartbeat. Nil means the earliest event.
+func (s Start) groupStart() (*meridianv1.GroupStart, error) {
 	switch {
 	case s.cursor != "":
 		bytes, err := s.cursor.Bytes()
@@ -169,13 +171,13 @@ func (s Start) ofGroup() (*meridianv1.GroupStart, error) {
 	}
 }
 
-// with changes the member, and has those learn of it who read and who speak for it.
-func (g *GroupConsumer) with(change func(m *member)) {
+// update changes the member under the lock, and interrupts the reader or the heartbeat if the change affects it.
+func (g *GroupConsumer) update(change func(m *member)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	version, reads := g.member.version, g.member.reads
+	version, readVersion := g.member.version, g.member.readVersion
 	change(&g.member)
-	if g.member.reads != reads {
+	if g.member.readVersion != readVersion {
 		g.interrupt()
 	}
 	if g.member.version != version {
@@ -190,9 +192,9 @@ func (g *GroupConsumer) with(change func(m *member)) {
 // iteration without an error. The member stays in the group until Close, so calling Events again resumes after the last delivered event.
 func (g *GroupConsumer) Events(ctx context.Context) iter.Seq2[GroupEvent, error] {
 	return func(yield func(GroupEvent, error) bool) {
-		// Whoever does not come back is stuck.
-		defer func() { g.with(func(m *member) { m.keepsBusy(time.Now()) }) }()
-		g.with(func(m *member) { m.asks(time.Now()) })
+		// MaxHandling also applies to the time spent outside Events.
+		defer func() { g.update(func(m *member) { m.markBusy(time.Now()) }) }()
+		g.update(func(m *member) { m.markPolling(time.Now()) })
 		if err := g.join(ctx); err != nil {
 			yield(GroupEvent{}, err)
 			return
@@ -202,40 +204,40 @@ func (g *GroupConsumer) Events(ctx context.Context) iter.Seq2[GroupEvent, error]
 				yield(GroupEvent{}, ctx.Err())
 				return
 			}
-			reading, end := context.WithCancel(ctx)
-			next := g.next(end)
-			goesOn := true
+			readCtx, cancelRead := context.WithCancel(ctx)
+			next := g.next(cancelRead)
+			keepGoing := true
 			switch {
-			case !next.news.isNone():
-				g.tell(ctx, next.news)
+			case !next.changes.isEmpty():
+				g.runHooks(ctx, next.changes)
 			case next.isClosed:
-				goesOn = false
+				keepGoing = false
 			case next.failure != nil:
 				yield(GroupEvent{}, next.failure)
-				goesOn = false
+				keepGoing = false
 			case next.reader == nil:
-				<-reading.Done()
+				<-readCtx.Done()
 			default:
-				goesOn = g.read(reading, next.reader, yield)
+				keepGoing = g.read(readCtx, next.reader, yield)
 			}
-			end()
-			if !goesOn {
+			cancelRead()
+			if !keepGoing {
 				return
 			}
 		}
 	}
 }
 
-// nextStep is what Events does next.
+// nextStep is the next action of the Events loop.
 type nextStep struct {
-	news     news
+	changes  assignmentChanges
 	isClosed bool
 	failure  error
-	// Nil: there is nothing to read.
+	// Nil if there is no partition to read.
 	reader *Consumer
 }
 
-// next says what is to be done. Once something else is, it is interrupted.
+// next returns the next step of Events. interrupt is called when that step becomes obsolete.
 func (g *GroupConsumer) next(interrupt context.CancelFunc) nextStep {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -243,34 +245,34 @@ func (g *GroupConsumer) next(interrupt context.CancelFunc) nextStep {
 	if g.isClosed {
 		return nextStep{isClosed: true}
 	}
-	if news := g.member.takeNews(); !news.isNone() {
-		return nextStep{news: news}
+	if changes := g.member.takeChanges(); !changes.isEmpty() {
+		return nextStep{changes: changes}
 	}
 	if g.failure != nil {
 		failure := g.failure
-		// Whoever was replaced stays so; all else may be mended.
+		// Fencing is permanent. After any other error, Events may be called again.
 		if ReasonOf(failure) != ReasonGroupMemberFenced {
 			g.failure = nil
 		}
 		return nextStep{failure: failure}
 	}
-	partitions, at := g.member.readable()
+	partitions, pos := g.member.readable()
 	if len(partitions) == 0 {
 		g.stalls.report(nil)
 		return nextStep{}
 	}
 	reader := &Consumer{
-		client: g.client, name: g.name, stream: g.stream, only: map[uint32]bool{}, stalls: &g.stalls,
-		options: ConsumerOptions{CreditBytes: defaultCredit, Timeout: defaultTimeout},
+		client: g.client, name: g.name, stream: g.stream, partitionFilter: map[uint32]bool{}, stalls: &g.stalls,
+		options: ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: defaultTimeout},
 	}
-	reader.resume.at, reader.assignedStreamPartitions = at, g.member.streamPartitions
+	reader.progress.pos, reader.assignedStreamPartitions = pos, g.member.streamPartitions
 	for _, partition := range partitions {
-		reader.only[partition] = true
+		reader.partitionFilter[partition] = true
 	}
 	return nextStep{reader: reader}
 }
 
-// read gives events until the member changes. False: the caller wants no more, or was given an error.
+// read yields events until the member's state changes. It returns false if the application left the loop or received an error.
 func (g *GroupConsumer) read(ctx context.Context, reader *Consumer, yield func(GroupEvent, error) bool) bool {
 	for event, err := range reader.Events(ctx) {
 		if ctx.Err() != nil {
@@ -282,7 +284,7 @@ func (g *GroupConsumer) read(ctx context.Context, reader *Consumer, yield func(G
 		case errors.As(err, &gap):
 			lane, next = gap.Lane, gap.Next
 		case ReasonOf(err) == ReasonStreamNotFound || ReasonOf(err) == ReasonStreamRecreated:
-			// If it was made again, the next heartbeat says so.
+			// If the stream was recreated, the next heartbeat reports that and interrupts this wait.
 			if !sleep(ctx, g.options.SessionTimeout) {
 				return true
 			}
@@ -291,41 +293,41 @@ func (g *GroupConsumer) read(ctx context.Context, reader *Consumer, yield func(G
 			yield(GroupEvent{}, err)
 			return false
 		}
-		given := GroupEvent{ConsumedEvent: event}
-		g.with(func(m *member) {
-			given.of = m.give(lane, next, time.Now())
-			given.MayBeRepeated = err == nil && given.of != nil && m.mayBeRepeated(&event)
+		delivered := GroupEvent{ConsumedEvent: event}
+		g.update(func(m *member) {
+			delivered.partition = m.deliver(lane, next, time.Now())
+			delivered.MayBeRepeated = err == nil && delivered.partition != nil && m.mayBeRepeated(&event)
 		})
-		if given.of == nil {
+		if delivered.partition == nil {
 			return true
 		}
-		if !yield(given, err) {
+		if !yield(delivered, err) {
 			return false
 		}
-		g.with(func(m *member) { m.asks(time.Now()) })
+		g.update(func(m *member) { m.markPolling(time.Now()) })
 	}
 	return true
 }
 
-// tell has the application learn what has changed, and leaves to others what they are to have.
-func (g *GroupConsumer) tell(ctx context.Context, news news) {
-	g.with(func(m *member) { m.keepsBusy(time.Now()) })
-	defer func() { g.with(func(m *member) { m.asks(time.Now()) }) }()
-	call(ctx, g.options.OnLost, news.lost)
-	if len(news.revoked) > 0 {
-		call(ctx, g.options.OnRevoked, news.revoked)
+// runHooks calls the rebalance hooks, and commits and releases the revoked partitions.
+func (g *GroupConsumer) runHooks(ctx context.Context, changes assignmentChanges) {
+	g.update(func(m *member) { m.markBusy(time.Now()) })
+	defer func() { g.update(func(m *member) { m.markPolling(time.Now()) }) }()
+	callHook(ctx, g.options.OnLost, changes.lost)
+	if len(changes.revoked) > 0 {
+		callHook(ctx, g.options.OnRevoked, changes.revoked)
 		if !g.options.ManualCommit {
-			// Others wait for that, and need it though this member may be told to end.
+			// The next owners need this commit, so it proceeds even if ctx is cancelled.
 			committing, cancel := context.WithTimeout(context.WithoutCancel(ctx), g.options.SessionTimeout)
 			g.commitOrLog(committing)
 			cancel()
 		}
-		g.with(func(m *member) { m.release(news.revoked) })
+		g.update(func(m *member) { m.release(changes.revoked) })
 	}
-	call(ctx, g.options.OnAssigned, news.assigned)
+	callHook(ctx, g.options.OnAssigned, changes.assigned)
 }
 
-func call(ctx context.Context, hook func(context.Context, []uint32), partitions []*heldPartition) {
+func callHook(ctx context.Context, hook func(context.Context, []uint32), partitions []*heldPartition) {
 	if hook == nil || len(partitions) == 0 {
 		return
 	}
@@ -339,14 +341,14 @@ func call(ctx context.Context, hook func(context.Context, []uint32), partitions 
 // Commit commits all delivered events, including the current one. Unless ManualCommit is set, processed events are also committed
 // automatically.
 func (g *GroupConsumer) Commit(ctx context.Context) error {
-	g.with(func(m *member) { m.doneWithAll() })
+	g.update(func(m *member) { m.markAllProcessed() })
 	return g.commit(ctx)
 }
 
 // CommitEvent commits this event and all earlier events of its lane.
 func (g *GroupConsumer) CommitEvent(ctx context.Context, event GroupEvent) error {
 	isHeld := false
-	g.with(func(m *member) { isHeld = m.doneWith(event.of, &event.ConsumedEvent) })
+	g.update(func(m *member) { isHeld = m.markProcessed(event.partition, &event.ConsumedEvent) })
 	if !isHeld {
 		return &LostError{Partitions: []uint32{event.Lane.Partition}}
 	}
@@ -356,12 +358,12 @@ func (g *GroupConsumer) CommitEvent(ctx context.Context, event GroupEvent) error
 // Pause suspends delivery from the given partitions, which stay assigned to this member. Without arguments, it pauses all currently
 // assigned partitions.
 func (g *GroupConsumer) Pause(partitions ...uint32) {
-	g.with(func(m *member) { m.pause(true, partitions) })
+	g.update(func(m *member) { m.pause(true, partitions) })
 }
 
 // Resume resumes delivery from the given partitions. Without arguments, it resumes all partitions.
 func (g *GroupConsumer) Resume(partitions ...uint32) {
-	g.with(func(m *member) { m.pause(false, partitions) })
+	g.update(func(m *member) { m.pause(false, partitions) })
 }
 
 // Partitions returns the partitions assigned to this member.
@@ -383,28 +385,28 @@ func (g *GroupConsumer) Close(ctx context.Context) error {
 	if g == nil {
 		return nil
 	}
-	lasting, cancel := outlasting(ctx, closeWithin)
+	graceCtx, cancel := withGracePeriod(ctx, closeGracePeriod)
 	defer cancel()
 	g.mu.Lock()
 	wasClosed, stop := g.isClosed, g.stop
 	g.isClosed = true
 	g.interrupt()
-	held := slices.Collect(maps.Values(g.member.told))
+	held := slices.Collect(maps.Values(g.member.announced))
 	held = slices.DeleteFunc(held, func(partition *heldPartition) bool { return g.member.held[partition.number] != partition })
 	slices.SortFunc(held, func(a, b *heldPartition) int { return int(a.number) - int(b.number) })
 	g.mu.Unlock()
 	if wasClosed || stop == nil {
 		return nil
 	}
-	call(lasting, g.options.OnRevoked, held)
+	callHook(graceCtx, g.options.OnRevoked, held)
 	var err error
 	if !g.options.ManualCommit {
-		err = g.commit(lasting)
+		err = g.commit(graceCtx)
 	}
 	stop()
 	g.tasks.Wait()
-	err = errors.Join(err, g.leave(lasting))
-	g.with(func(m *member) { m.lose() })
+	err = errors.Join(err, g.leave(graceCtx))
+	g.update(func(m *member) { m.loseAll() })
 	if err != nil {
 		slog.Error("failed to close the group consumer cleanly", "stream", g.name, "group", g.group, "error", err)
 	}

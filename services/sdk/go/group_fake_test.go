@@ -18,8 +18,7 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// fakeGroup is a node with one stream and one group, whose partitions it shares out as the protocol says. Its network is in memory, so that
-// time can be the test's.
+// fakeGroup is a fake node with one stream and one consumer group. It uses an in-memory network, so tests can run on a fake clock.
 type fakeGroup struct {
 	*fakeNode
 	meridianv1.UnimplementedGroupServiceServer
@@ -27,40 +26,40 @@ type fakeGroup struct {
 	mu      sync.Mutex
 	changed chan struct{}
 	stream  uint64
-	// Of each partition: its events, how many of them are committed, and who has it.
+	// Events, committed offset and owner of each partition.
 	events     [][]string
 	committed  []uint64
 	owners     []fakeOwner
 	members    map[string]*fakeMember
 	generation uint64
-	beats      int
-	// Refuses every heartbeat.
-	refusal error
-	// Ends and refuses every subscription.
-	subscribing error
-	// It knows no only_partitions.
-	isOlder bool
+	heartbeats int
+	// If set, every heartbeat fails with this error.
+	rejection error
+	// If set, every subscription ends with this error.
+	subscribeErr error
+	// Simulates a node that ignores only_partitions.
+	isOldVersion bool
 }
 
 type fakeMember struct {
-	heard    time.Time
-	session  time.Duration
-	instance string
+	lastHeartbeat time.Time
+	session       time.Duration
+	instance      string
 }
 
 type fakeOwner struct {
 	member         string
 	epoch          uint64
 	repeatedBefore uint64
-	givesUp        bool
+	isRevoking     bool
 }
 
-// inGroup runs a test with a stream of so many partitions, by its own time. Each call of connect makes another process's client.
-func inGroup(t *testing.T, partitions int, run func(t *testing.T, group *fakeGroup, connect func() *Client)) {
+// withFakeGroup runs a test against a fakeGroup, on a fake clock. Each call of connect creates a separate client.
+func withFakeGroup(t *testing.T, partitions int, run func(t *testing.T, group *fakeGroup, connect func() *Client)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		group := &fakeGroup{
-			fakeNode: newCalmNode(uint32(partitions), ""), changed: make(chan struct{}), stream: 1, members: map[string]*fakeMember{},
+			fakeNode: newReliableNode(uint32(partitions), ""), changed: make(chan struct{}), stream: 1, members: map[string]*fakeMember{},
 			events: make([][]string, partitions), committed: make([]uint64, partitions), owners: make([]fakeOwner, partitions),
 		}
 		listener := bufconn.Listen(1 << 20)
@@ -84,21 +83,21 @@ func inGroup(t *testing.T, partitions int, run func(t *testing.T, group *fakeGro
 	})
 }
 
-// has changes the group, and tells who waits.
-func (g *fakeGroup) has(change func()) {
+// update changes the group under its lock and wakes waiting calls.
+func (g *fakeGroup) update(change func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	change()
-	g.tell()
+	g.notify()
 }
 
-func (g *fakeGroup) tell() {
+func (g *fakeGroup) notify() {
 	close(g.changed)
 	g.changed = make(chan struct{})
 }
 
 func (g *fakeGroup) add(partition int, values ...string) {
-	g.has(func() { g.events[partition] = append(g.events[partition], values...) })
+	g.update(func() { g.events[partition] = append(g.events[partition], values...) })
 }
 
 func (g *fakeGroup) isCommitted(offsets ...uint64) bool {
@@ -107,44 +106,44 @@ func (g *fakeGroup) isCommitted(offsets ...uint64) bool {
 	return slices.Equal(g.committed, offsets)
 }
 
-// Subscribe gives one event a batch.
+// Subscribe sends each event in its own batch.
 func (g *fakeGroup) Subscribe(stream grpc.BidiStreamingServer[meridianv1.SubscribeRequest, meridianv1.SubscribeResponse]) error {
 	request, err := stream.Recv()
 	if err != nil {
 		return err
 	}
-	at, err := readPosition(request.GetStart().GetCursor())
+	pos, err := readPosition(request.GetStart().GetCursor())
 	if err != nil {
 		return err
 	}
-	only := request.GetStart().GetOnlyPartitions()
+	partitionFilter := request.GetStart().GetOnlyPartitions()
 	g.mu.Lock()
-	if at.stream != g.stream {
+	if pos.stream != g.stream {
 		g.mu.Unlock()
-		return refused(ReasonStreamRecreated, codes.FailedPrecondition)
+		return statusError(ReasonStreamRecreated, codes.FailedPrecondition)
 	}
 	g.mu.Unlock()
-	started := &meridianv1.SubscribeStarted{StreamId: at.stream, Cursor: at.bytes()}
+	started := &meridianv1.SubscribeStarted{StreamId: pos.stream, Cursor: pos.bytes()}
 	if err := stream.Send(&meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Started{Started: started}}); err != nil {
 		return err
 	}
 	for {
 		g.mu.Lock()
-		if g.subscribing != nil {
+		if g.subscribeErr != nil {
 			defer g.mu.Unlock()
-			return g.subscribing
+			return g.subscribeErr
 		}
 		var due []*meridianv1.SubscribeResponse
 		for partition, events := range g.events {
-			place := lanePlace{Origin{Region: 1}, uint32(partition)}
-			if !g.isOlder && !slices.Contains(only, place.partition) {
+			key := laneKey{Origin{Region: 1}, uint32(partition)}
+			if !g.isOldVersion && !slices.Contains(partitionFilter, key.partition) {
 				continue
 			}
-			for ; at.next[place] < uint64(len(events)); at.next[place]++ {
-				due = append(due, g.batch(at.stream, place, at.next[place]))
+			for ; pos.next[key] < uint64(len(events)); pos.next[key]++ {
+				due = append(due, g.batch(pos.stream, key, pos.next[key]))
 			}
 		}
-		mark := &meridianv1.Mark{Cursor: at.bytes(), CaughtUp: true}
+		mark := &meridianv1.Mark{Cursor: pos.bytes(), CaughtUp: true}
 		due = append(due, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Mark{Mark: mark}})
 		changed := g.changed
 		g.mu.Unlock()
@@ -161,16 +160,16 @@ func (g *fakeGroup) Subscribe(stream grpc.BidiStreamingServer[meridianv1.Subscri
 	}
 }
 
-// batch has an event's offset as its hlc.
-func (g *fakeGroup) batch(stream uint64, place lanePlace, offset uint64) *meridianv1.SubscribeResponse {
-	var records records
-	records.add(&Event{Value: []byte(g.events[place.partition][offset])})
-	batch, err := records.batch(Uncompressed, noProducer, &bytes.Buffer{})
+// batch builds a batch of one event, and uses the offset as its HLC.
+func (g *fakeGroup) batch(stream uint64, key laneKey, offset uint64) *meridianv1.SubscribeResponse {
+	var builder batchBuilder
+	builder.add(&Event{Value: []byte(g.events[key.partition][offset])})
+	batch, err := builder.batch(Uncompressed, noProducer, &bytes.Buffer{})
 	if err != nil {
 		panic(err)
 	}
 	batch[7] = byte(offset)
-	lane := Lane{Stream: stream, Partition: place.partition, Origin: place.origin}
+	lane := Lane{Stream: stream, Partition: key.partition, Origin: key.origin}
 	return &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Batch{Batch: &meridianv1.Batch{
 		Lane: lane.message(), BaseOffset: offset, Events: 1, Hlc: offset, Batch: batch, FirstWanted: offset,
 	}}}
@@ -180,13 +179,13 @@ func (g *fakeGroup) Heartbeat(ctx context.Context, request *meridianv1.Heartbeat
 	until := time.Now().Add(time.Duration(request.GetWaitMs()) * time.Millisecond)
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.beats++
-	if g.refusal != nil {
-		return nil, g.refusal
+	g.heartbeats++
+	if g.rejection != nil {
+		return nil, g.rejection
 	}
 	id := request.GetMember()
 	if request.GetLeaves() {
-		g.part(id, false)
+		g.removeMember(id, false)
 		return &meridianv1.HeartbeatResponse{}, nil
 	}
 	g.expire()
@@ -196,9 +195,9 @@ func (g *fakeGroup) Heartbeat(ctx context.Context, request *meridianv1.Heartbeat
 				continue
 			}
 			if request.GetGeneration() > 0 {
-				return nil, refused(ReasonGroupMemberFenced, codes.FailedPrecondition)
+				return nil, statusError(ReasonGroupMemberFenced, codes.FailedPrecondition)
 			}
-			g.part(other, true)
+			g.removeMember(other, true)
 		}
 	}
 	g.members[id] = &fakeMember{time.Now(), time.Duration(request.GetSessionTimeoutMs()) * time.Millisecond, request.GetInstance()}
@@ -207,15 +206,15 @@ func (g *fakeGroup) Heartbeat(ctx context.Context, request *meridianv1.Heartbeat
 		isHeld := slices.ContainsFunc(request.GetHolds(), func(held *meridianv1.HeldPartition) bool {
 			return held.GetPartition() == uint32(partition) && held.GetEpoch() == owner.epoch
 		})
-		if owner.member == id && owner.givesUp && !isHeld {
+		if owner.member == id && owner.isRevoking && !isHeld {
 			g.free(owner, 0)
 		}
 	}
 	for {
-		g.share()
+		g.rebalance()
 		left := time.Until(until)
 		if request.GetGeneration() != g.generation || left <= 0 {
-			return g.answer(id), nil
+			return g.response(id), nil
 		}
 		changed := g.changed
 		g.mu.Unlock()
@@ -234,18 +233,18 @@ func (g *fakeGroup) Heartbeat(ctx context.Context, request *meridianv1.Heartbeat
 func (g *fakeGroup) free(owner *fakeOwner, repeatedBefore uint64) {
 	*owner = fakeOwner{epoch: owner.epoch, repeatedBefore: repeatedBefore}
 	g.generation++
-	g.tell()
+	g.notify()
 }
 
-// part has a member go. One that goes without a word may have handled all that there is.
-func (g *fakeGroup) part(id string, isSilent bool) {
+// removeMember frees a member's partitions. If the member crashed, all their events are flagged as possible repeats.
+func (g *fakeGroup) removeMember(id string, crashed bool) {
 	delete(g.members, id)
 	for partition := range g.owners {
 		if g.owners[partition].member != id {
 			continue
 		}
 		repeatedBefore := uint64(0)
-		if isSilent {
+		if crashed {
 			repeatedBefore = uint64(len(g.events[partition]))
 		}
 		g.free(&g.owners[partition], repeatedBefore)
@@ -254,14 +253,14 @@ func (g *fakeGroup) part(id string, isSilent bool) {
 
 func (g *fakeGroup) expire() {
 	for id, member := range g.members {
-		if time.Since(member.heard) >= member.session {
-			g.part(id, true)
+		if time.Since(member.lastHeartbeat) >= member.session {
+			g.removeMember(id, true)
 		}
 	}
 }
 
-// share gives each member its part of the partitions, once nobody else has them.
-func (g *fakeGroup) share() {
+// rebalance assigns partitions round-robin. A partition moves only after its owner has released it.
+func (g *fakeGroup) rebalance() {
 	g.expire()
 	ids := slices.Sorted(maps.Keys(g.members))
 	for partition := range g.owners {
@@ -269,50 +268,50 @@ func (g *fakeGroup) share() {
 		switch {
 		case owner.member == "":
 			owner.member, owner.epoch = next, owner.epoch+1
-		case owner.givesUp != (owner.member != next):
-			owner.givesUp = !owner.givesUp
+		case owner.isRevoking != (owner.member != next):
+			owner.isRevoking = !owner.isRevoking
 		default:
 			continue
 		}
 		g.generation++
-		g.tell()
+		g.notify()
 	}
 }
 
-func (g *fakeGroup) answer(id string) *meridianv1.HeartbeatResponse {
-	answer := &meridianv1.HeartbeatResponse{StreamId: g.stream, Generation: g.generation}
-	at := position{stream: g.stream, next: map[lanePlace]uint64{}}
+func (g *fakeGroup) response(id string) *meridianv1.HeartbeatResponse {
+	response := &meridianv1.HeartbeatResponse{StreamId: g.stream, Generation: g.generation}
+	pos := position{stream: g.stream, next: map[laneKey]uint64{}}
 	for partition, owner := range g.owners {
 		if owner.member != id {
 			continue
 		}
-		answer.Partitions = append(answer.Partitions, &meridianv1.AssignedPartition{
-			Partition: uint32(partition), Epoch: owner.epoch, GiveUp: owner.givesUp, RepeatedBeforeHlc: owner.repeatedBefore,
+		response.Partitions = append(response.Partitions, &meridianv1.AssignedPartition{
+			Partition: uint32(partition), Epoch: owner.epoch, GiveUp: owner.isRevoking, RepeatedBeforeHlc: owner.repeatedBefore,
 		})
-		at.next[lanePlace{Origin{Region: 1}, uint32(partition)}] = g.committed[partition]
+		pos.next[laneKey{Origin{Region: 1}, uint32(partition)}] = g.committed[partition]
 	}
-	answer.Cursor = at.bytes()
-	return answer
+	response.Cursor = pos.bytes()
+	return response
 }
 
 func (g *fakeGroup) Commit(_ context.Context, request *meridianv1.CommitRequest) (*meridianv1.CommitResponse, error) {
-	at, err := readPosition(request.GetCursor())
+	pos, err := readPosition(request.GetCursor())
 	if err != nil {
 		return nil, err
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	answer := &meridianv1.CommitResponse{}
+	response := &meridianv1.CommitResponse{}
 	for _, held := range request.GetHolds() {
 		if owner := g.owners[held.GetPartition()]; owner.member != request.GetMember() || owner.epoch != held.GetEpoch() {
-			answer.Lost = append(answer.Lost, held.GetPartition())
+			response.Lost = append(response.Lost, held.GetPartition())
 			continue
 		}
-		g.committed[held.GetPartition()] = at.next[lanePlace{Origin{Region: 1}, held.GetPartition()}]
+		g.committed[held.GetPartition()] = pos.next[laneKey{Origin{Region: 1}, held.GetPartition()}]
 	}
-	return answer, nil
+	return response, nil
 }
 
-func refused(reason string, code codes.Code) error {
+func statusError(reason string, code codes.Code) error {
 	return (&Error{Reason: reason, Message: "refused", Code: code}).GRPCStatus().Err()
 }

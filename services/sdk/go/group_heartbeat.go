@@ -10,13 +10,12 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// What a group's consumer says to the cluster: heartbeats, from a goroutine of their own, so that a slow handler keeps its membership, and
-// commits.
+// This file sends a group member's heartbeats and commits. Heartbeats have their own goroutine, so a slow handler keeps its membership.
 
-// What is answered within this was not waited with.
-const atOnce = 100 * time.Millisecond
+// A long poll that returns sooner than this is assumed not to have waited on the node.
+const minLongPollTime = 100 * time.Millisecond
 
-// join has the heartbeats begin, if they do not go on.
+// join starts the heartbeat and auto-commit goroutines, unless they are running.
 func (g *GroupConsumer) join(ctx context.Context) error {
 	stream, err := g.client.Stream(ctx, g.name)
 	if err != nil {
@@ -31,123 +30,123 @@ func (g *GroupConsumer) join(ctx context.Context) error {
 		return nil
 	}
 	g.stream = stream
-	living, stop := context.WithCancel(g.client.ctx)
+	memberCtx, stop := context.WithCancel(g.client.ctx)
 	g.stop = stop
-	g.tasks.Go(func() { g.live(living) })
+	g.tasks.Go(func() { g.heartbeatLoop(memberCtx) })
 	if !g.options.ManualCommit {
-		g.tasks.Go(func() { g.keepCommitting(living) })
+		g.tasks.Go(func() { g.autoCommitLoop(memberCtx) })
 	}
 	return nil
 }
 
-// end is where the membership ends by itself. Events gives the reason.
-func (g *GroupConsumer) end(why error) {
-	g.with(func(m *member) {
-		g.failure = why
+// terminate ends the membership with an error, which Events yields.
+func (g *GroupConsumer) terminate(cause error) {
+	g.update(func(m *member) {
+		g.failure = cause
 		g.stop()
 		g.stop = nil
-		m.lose()
+		m.loseAll()
 	})
 }
 
-// live sends heartbeats, one at a time, until the context or the membership ends.
-func (g *GroupConsumer) live(ctx context.Context) {
-	pauses, failingSince := backoff{}, time.Time{}
+// heartbeatLoop sends heartbeats, one at a time, until the context or the membership ends.
+func (g *GroupConsumer) heartbeatLoop(ctx context.Context) {
+	retryBackoff, failingSince := backoff{}, time.Time{}
 	for ctx.Err() == nil {
-		polling, wake := context.WithCancel(ctx)
-		next, isDue := g.nextBeat(wake)
+		pollCtx, wake := context.WithCancel(ctx)
+		next, isDue := g.nextHeartbeat(wake)
 		if !isDue {
-			<-polling.Done()
+			<-pollCtx.Done()
 			continue
 		}
-		node, shown := g.pick(), g.client.key.shown()
-		answer, refused := g.beat(polling, node, next)
+		node, sentKey := g.pick(), g.client.key.current()
+		response, rejection := g.sendHeartbeat(pollCtx, node, next)
 		pause := time.Duration(0)
 		switch {
-		case refused == nil:
-			g.client.worked(node)
+		case rejection == nil:
+			g.client.recordSuccess(node)
 			failingSince = time.Time{}
-			g.with(func(m *member) { refused = m.answered(next, answer, time.Now()) })
-			if refused != nil {
+			g.update(func(m *member) { rejection = m.onResponse(next, response, time.Now()) })
+			if rejection != nil {
 				wake()
-				g.end(refused)
+				g.terminate(rejection)
 				return
 			}
-			// A node that does not wait for news is not to be asked without end.
-			if next.wait > 0 && answer.GetGeneration() == next.generation && time.Since(next.sent) < atOnce {
-				pause = pauses.next()
+			// Back off if the node does not long-poll, to avoid a busy loop.
+			if next.wait > 0 && response.GetGeneration() == next.generation && time.Since(next.sent) < minLongPollTime {
+				pause = retryBackoff.next()
 			} else {
-				pauses = backoff{}
+				retryBackoff = backoff{}
 			}
-		case polling.Err() == nil:
+		case pollCtx.Err() == nil:
 			if failingSince.IsZero() {
 				failingSince = next.sent
 			}
-			last, again := g.judge(node, refused, shown, time.Since(failingSince))
-			if !again {
+			last, retry := g.handleError(node, rejection, sentKey, time.Since(failingSince))
+			if !retry {
 				wake()
-				g.end(last)
+				g.terminate(last)
 				return
 			}
 			pause = last.RetryAfter
-			if wait := pauses.next(); g.client.nodes.areAvoided() || !last.isOwn() {
+			if wait := retryBackoff.next(); g.client.nodes.allBackedOff() || !last.isLocal() {
 				pause = max(pause, wait)
 			}
 		}
-		sleep(polling, min(pause, g.options.SessionTimeout/3))
+		sleep(pollCtx, min(pause, g.options.SessionTimeout/3))
 		wake()
 	}
 	if g.client.ctx.Err() != nil {
-		g.end(errClosed)
+		g.terminate(errClosed)
 	}
 }
 
-// nextBeat gives the heartbeat that is due, which the member's next change wakes from waiting for news.
-func (g *GroupConsumer) nextBeat(wake context.CancelFunc) (beat, bool) {
+// nextHeartbeat returns the heartbeat that is due, if any. The member's next change calls wake to cancel its long poll.
+func (g *GroupConsumer) nextHeartbeat(wake context.CancelFunc) (heartbeat, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	reads := g.member.reads
+	readVersion := g.member.readVersion
 	next, isDue := g.member.next(time.Now())
-	if g.member.reads != reads {
+	if g.member.readVersion != readVersion {
 		g.interrupt()
 	}
 	g.wake = wake
 	return next, isDue
 }
 
-// judge says what a failed heartbeat means, and whether another one makes sense.
-func (g *GroupConsumer) judge(node *node, refused *Error, shown string, failing time.Duration) (*Error, bool) {
-	last := g.client.judge(node, refused, shown)
+// handleError records a failed heartbeat, and returns the error and whether to retry.
+func (g *GroupConsumer) handleError(node *node, rejection *Error, sentKey string, failingFor time.Duration) (*Error, bool) {
+	last := g.client.handleError(node, rejection, sentKey)
 	isJoined := false
-	g.with(func(m *member) {
-		m.failed(time.Now())
-		isJoined = !m.heard.IsZero()
+	g.update(func(m *member) {
+		m.onFailure(time.Now())
+		isJoined = !m.renewedAt.IsZero()
 	})
-	// Until its session is over: a stream that is gone may be made again, and a node that is old be upgraded.
-	again := last.isPassing() || isJoined && last.Reason != ReasonGroupMemberFenced
+	// A joined member retries until its session expires: a deleted stream may be recreated, and an old node may be upgraded.
+	retry := last.isRetryable() || isJoined && last.Reason != ReasonGroupMemberFenced
 	if last.Reason == ReasonForeign {
-		g.client.nodes.failed(node, last)
+		g.client.nodes.recordFailure(node, last)
 	}
-	if barred := g.client.nodes.shutOut(); barred != nil {
-		return barred, false
+	if trustErr := g.client.nodes.trustError(); trustErr != nil {
+		return trustErr, false
 	}
-	if again && failing >= defaultTimeout {
-		return unreachable(g.client.nodes.String(), failing, last), false
+	if retry && failingFor >= defaultTimeout {
+		return unreachableError(g.client.nodes.String(), failingFor, last), false
 	}
-	return last, again
+	return last, retry
 }
 
-// beat sends one heartbeat to one node. What has no answer in time counts as lost there, and another node is asked.
-func (g *GroupConsumer) beat(ctx context.Context, at *node, next beat) (*meridianv1.HeartbeatResponse, *Error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, next.timeout, errSilent)
+// sendHeartbeat sends one heartbeat to one node. A timeout counts as a node failure, so the next heartbeat goes to another node.
+func (g *GroupConsumer) sendHeartbeat(ctx context.Context, target *node, next heartbeat) (*meridianv1.HeartbeatResponse, *Error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, next.timeout, errUnresponsive)
 	defer cancel()
 	request := g.request()
 	request.Holds, request.Generation, request.WaitMs = next.holds, next.generation, uint64(next.wait.Milliseconds())
-	answer := &meridianv1.HeartbeatResponse{}
-	if err := g.attempt(ctx, at, meridianv1.GroupService_Heartbeat_FullMethodName, request, answer); err != nil {
+	response := &meridianv1.HeartbeatResponse{}
+	if err := g.attempt(ctx, target, meridianv1.GroupService_Heartbeat_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
-	return answer, nil
+	return response, nil
 }
 
 func (g *GroupConsumer) request() *meridianv1.HeartbeatRequest {
@@ -159,13 +158,13 @@ func (g *GroupConsumer) request() *meridianv1.HeartbeatRequest {
 	}
 }
 
-// leave is the last heartbeat. An instance only says that it is there, so that the process which comes back has the whole session for that.
+// leave sends the final heartbeat. A static member only renews its session, which gives the restarted process the full timeout to rejoin.
 func (g *GroupConsumer) leave(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, g.options.SessionTimeout)
 	defer cancel()
 	request := g.request()
 	request.Leaves = g.options.Instance == ""
-	g.with(func(m *member) {
+	g.update(func(m *member) {
 		request.Generation = m.generation
 		if !request.Leaves {
 			request.Holds = holdsOf(m.held)
@@ -174,13 +173,13 @@ func (g *GroupConsumer) leave(ctx context.Context) error {
 	return g.send(ctx, meridianv1.GroupService_Heartbeat_FullMethodName, request, &meridianv1.HeartbeatResponse{})
 }
 
-func (g *GroupConsumer) keepCommitting(ctx context.Context) {
+func (g *GroupConsumer) autoCommitLoop(ctx context.Context) {
 	for sleep(ctx, g.options.CommitEvery) {
 		g.commitOrLog(ctx)
 	}
 }
 
-// commitOrLog commits what is tried again later, or comes again at others.
+// commitOrLog commits and only logs a failure: the commit is retried later, or the events are redelivered to other members.
 func (g *GroupConsumer) commitOrLog(ctx context.Context) {
 	var lost *LostError
 	if err := g.commit(ctx); err != nil && !errors.As(err, &lost) && !errors.Is(err, context.Canceled) {
@@ -188,7 +187,7 @@ func (g *GroupConsumer) commitOrLog(ctx context.Context) {
 	}
 }
 
-// commit keeps what the application is done with.
+// commit stores the offsets of the events that the application has processed.
 func (g *GroupConsumer) commit(ctx context.Context) error {
 	select {
 	case g.committing <- struct{}{}:
@@ -197,20 +196,20 @@ func (g *GroupConsumer) commit(ctx context.Context) error {
 	}
 	defer func() { <-g.committing }()
 	request := &meridianv1.CommitRequest{Group: g.group, Member: g.id}
-	var due commit
-	g.with(func(m *member) {
+	var due commitPlan
+	g.update(func(m *member) {
 		due = m.uncommitted(time.Now())
 		request.Stream = g.stream
 	})
 	lost := due.lost
 	if len(due.holds) > 0 {
-		request.Holds, request.Cursor = due.holds, due.at.bytes()
-		answer := &meridianv1.CommitResponse{}
-		if err := g.send(ctx, meridianv1.GroupService_Commit_FullMethodName, request, answer); err != nil {
+		request.Holds, request.Cursor = due.holds, due.pos.bytes()
+		response := &meridianv1.CommitResponse{}
+		if err := g.send(ctx, meridianv1.GroupService_Commit_FullMethodName, request, response); err != nil {
 			return err
 		}
-		g.with(func(m *member) { m.committed(due, answer.GetLost()) })
-		lost = append(lost, answer.GetLost()...)
+		g.update(func(m *member) { m.onCommitted(due, response.GetLost()) })
+		lost = append(lost, response.GetLost()...)
 	}
 	if len(lost) > 0 {
 		slices.Sort(lost)

@@ -15,7 +15,7 @@ type handledBy struct {
 	isMarked      bool
 }
 
-// member works in a group of "parcels" until its client is closed or the context ends.
+// member consumes "parcels" in a group until its client is closed or the context ends.
 func member(ctx context.Context, t *testing.T, client *meridian.Client, name string, handled chan<- handledBy) *meridian.GroupConsumer {
 	t.Helper()
 	consumer, err := client.NewGroupConsumer("parcels", "delivery", meridian.GroupOptions{})
@@ -33,18 +33,17 @@ func member(ctx context.Context, t *testing.T, client *meridian.Client, name str
 	return consumer
 }
 
-// Two members share the events; one dies without a word, and the other goes on with all partitions. Nothing is missing, and what comes twice
-// is marked.
+// Two members share the events. One crashes, and the other takes over all partitions. No event is lost, and repeats are flagged.
 func TestLiveGroup(t *testing.T) {
 	const count = 400
-	ctx := limited(t)
-	client, mortal := connect(ctx), connect(ctx)
+	ctx := testContext(t)
+	client, crashingClient := connect(ctx), connect(ctx)
 	defer client.Close()
-	defer mortal.Close()
+	defer crashingClient.Close()
 	create(ctx, client, "parcels")
 	handled := make(chan handledBy, 3*count)
 	first := member(ctx, t, client, "first", handled)
-	second := member(ctx, t, mortal, "second", handled)
+	second := member(ctx, t, crashingClient, "second", handled)
 	for len(first.Partitions()) != 2 || len(second.Partitions()) != 2 {
 		if !pause(ctx, 10*time.Millisecond) {
 			t.Fatalf("they hold %v and %v", first.Partitions(), second.Partitions())
@@ -81,7 +80,7 @@ func TestLiveGroup(t *testing.T) {
 			if len(members) != 2 {
 				t.Errorf("only %v work", members)
 			}
-			_ = mortal.Close()
+			_ = crashingClient.Close()
 		}
 	}
 	if held := first.Partitions(); len(held) != 4 {
@@ -95,7 +94,7 @@ func TestLiveGroup(t *testing.T) {
 	}
 }
 
-// pause is false once the context has ended.
+// pause sleeps for the duration. It returns false if the context ends first.
 func pause(ctx context.Context, duration time.Duration) bool {
 	select {
 	case <-time.After(duration):

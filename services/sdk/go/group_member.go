@@ -8,22 +8,21 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// The rules of a group member's life. Flows in: answers to its heartbeats, what the application is done with, and the time. Flows out: the
-// next heartbeat, which partitions to read from where, what the application is to be told, and what to commit. It has no clock, no network
-// and no lock.
+// This file is the state machine of a group member. From heartbeat responses, processed events and the time, it derives the next heartbeat,
+// the partitions to read, the hooks to call and the offsets to commit. It has no clock, network or lock.
 
 const (
-	// A heartbeat waits no longer for news, however long the session is: a single call has half a minute.
-	longestPoll = 20 * time.Second
-	// How long the answer may take beyond that, at most, and how long at least for a member that joins, and has nothing to lose.
-	answerMost  = 10 * time.Second
-	joinAtLeast = 5 * time.Second
+	// Maximum wait of a long poll, regardless of the session timeout. It must stay below attemptTimeout.
+	maxPollWait = 20 * time.Second
+	// Maximum time allowed for a response beyond the long poll, and the minimum timeout for a joining member, which has no session to lose.
+	maxResponseMargin = 10 * time.Second
+	minJoinTimeout    = 5 * time.Second
 )
 
-// member is what one member knows and holds.
+// member is the state of one group member.
 //
-// Law: it gives no event of a partition once its session is over by its own clock, counted from when the last heartbeat that was answered
-// was sent; and no position is committed of an event that the application is not done with.
+// Invariants: no event is delivered after the session has expired by the member's own clock, counted from when the last answered heartbeat
+// was sent. No offset is committed for an event that the application has not processed.
 type member struct {
 	session     time.Duration
 	maxHandling time.Duration
@@ -32,77 +31,77 @@ type member struct {
 	stream uint64
 	// The stream's partition count that the last assignment was made for.
 	streamPartitions uint32
-	// Of the last answer. A member that was lost names it too, and is refused if another process has its instance id by now.
+	// Generation of the last response. An expired member sends it too, and is fenced if another process now has its instance ID.
 	generation uint64
-	// When the last heartbeat that was answered was sent. Zero: it has to join.
-	heard     time.Time
+	// Send time of the last answered heartbeat. Zero if the member has to join.
+	renewedAt time.Time
 	isFailing bool
 	held      map[uint32]*heldPartition
-	// What the application was told that it has. Only this is read.
-	told map[uint32]*heldPartition
-	// Where events ended that it was given and has not committed, of partitions that it does not have any more: should it get them again.
-	seen map[lanePlace]uint64
-	// Rises with each change of what is held. An answer to a heartbeat from before is about what was.
+	// Partitions announced to the application. Only these are read.
+	announced map[uint32]*heldPartition
+	// End of the delivered but uncommitted events in each lane of a former partition. Used to flag repeats if the partition comes back.
+	redeliverBefore map[laneKey]uint64
+	// Incremented when the held partitions change. A response to a heartbeat of an older version is stale.
 	version int
-	// Rises with each change of what is to be read.
-	reads int
+	// Incremented when the set of partitions to read changes.
+	readVersion int
 
-	// Since when the application is busy with what it was given. Zero: it waits for events.
+	// Time at which the application started its current work. Zero while it waits for events.
 	busySince time.Time
 	isStuck   bool
-	// The lane of the event that it has in hand.
-	inHand *laneProgress
+	// Lane of the event that the application is processing.
+	currentLane *laneProgress
 }
 
-// heldPartition is a partition for as long as the member has it. Given anew, it is another one.
+// heldPartition is one assignment of a partition to this member. A reassignment creates a new value.
 type heldPartition struct {
 	number         uint32
 	epoch          uint64
 	repeatedBefore uint64
-	// Whatever was published in this region may come again; 0: of none.
+	// ID of a region whose events may all be repeats, or 0.
 	repeatedRegion uint32
-	isGivenUp      bool
+	isRevoked      bool
 	isPaused       bool
 	lanes          map[Origin]*laneProgress
 }
 
-// laneProgress are offsets after the last event of a lane: that was given, that the application is done with, that is committed.
-type laneProgress struct{ given, done, committed uint64 }
+// laneProgress holds the offsets after a lane's last delivered, processed and committed event.
+type laneProgress struct{ delivered, done, committed uint64 }
 
 func newMember(session, maxHandling time.Duration, isManual bool) member {
 	return member{
 		session: session, maxHandling: maxHandling, isManual: isManual,
-		held: map[uint32]*heldPartition{}, told: map[uint32]*heldPartition{}, seen: map[lanePlace]uint64{},
+		held: map[uint32]*heldPartition{}, announced: map[uint32]*heldPartition{}, redeliverBefore: map[laneKey]uint64{},
 	}
 }
 
-// beat is a heartbeat that is due.
-type beat struct {
+// heartbeat holds the contents and timing of one heartbeat request.
+type heartbeat struct {
 	sent       time.Time
 	version    int
 	generation uint64
 	holds      []*meridianv1.HeldPartition
-	// How long the answer may wait for news, and when it counts as lost.
+	// Long-poll time on the node, and the timeout of the whole call.
 	wait, timeout time.Duration
 }
 
-// next gives the heartbeat that is due. False: none is until the application asks for events again.
-func (m *member) next(now time.Time) (beat, bool) {
-	m.pass(now)
+// next returns the heartbeat that is due. It returns false while the application is stuck, until it polls again.
+func (m *member) next(now time.Time) (heartbeat, bool) {
+	m.advance(now)
 	if m.isStuck {
-		return beat{}, false
+		return heartbeat{}, false
 	}
-	answer := min(m.session/3, answerMost)
-	next := beat{sent: now, version: m.version, generation: m.generation, holds: holdsOf(m.held)}
-	if m.heard.IsZero() {
-		next.timeout = max(answer, joinAtLeast)
+	margin := min(m.session/3, maxResponseMargin)
+	next := heartbeat{sent: now, version: m.version, generation: m.generation, holds: holdsOf(m.held)}
+	if m.renewedAt.IsZero() {
+		next.timeout = max(margin, minJoinTimeout)
 		return next, true
 	}
-	// After a failure time is short, and an answer at once worth more than news.
+	// Skip the long poll after a failure: the session must be renewed quickly.
 	if !m.isFailing {
-		next.wait = min(m.session/3, longestPoll)
+		next.wait = min(m.session/3, maxPollWait)
 	}
-	next.timeout = min(next.wait+answer, m.heard.Add(m.session).Sub(now))
+	next.timeout = min(next.wait+margin, m.renewedAt.Add(m.session).Sub(now))
 	return next, true
 }
 
@@ -114,204 +113,204 @@ func holdsOf(partitions map[uint32]*heldPartition) []*meridianv1.HeldPartition {
 	return holds
 }
 
-// pass has the time pass: a session that nobody has renewed is over, and who is stuck gives way to others.
-func (m *member) pass(now time.Time) {
+// advance applies the timeouts: the member loses its partitions if its session has expired or the application is stuck.
+func (m *member) advance(now time.Time) {
 	if !m.isStuck && !m.busySince.IsZero() && now.Sub(m.busySince) >= m.maxHandling {
 		m.isStuck = true
-		m.lose()
+		m.loseAll()
 	}
-	if !m.heard.IsZero() && now.Sub(m.heard) >= m.session {
-		m.lose()
+	if !m.renewedAt.IsZero() && now.Sub(m.renewedAt) >= m.session {
+		m.loseAll()
 	}
 }
 
-// lose forgets all that it held. It joins anew.
-func (m *member) lose() {
+// loseAll drops all partitions and ends the session, so the next heartbeat rejoins.
+func (m *member) loseAll() {
 	for _, partition := range m.held {
-		m.leave(partition)
+		m.recordUncommitted(partition)
 	}
-	m.held, m.heard, m.isFailing = map[uint32]*heldPartition{}, time.Time{}, false
-	m.changed()
+	m.held, m.renewedAt, m.isFailing = map[uint32]*heldPartition{}, time.Time{}, false
+	m.bumpVersion()
 }
 
-// leave notes which events of a partition may come to this member again.
-func (m *member) leave(partition *heldPartition) {
+// recordUncommitted remembers which events of a partition may be redelivered to this member.
+func (m *member) recordUncommitted(partition *heldPartition) {
 	for origin, lane := range partition.lanes {
-		if lane.given > lane.committed {
-			m.seen[lanePlace{origin, partition.number}] = lane.given
+		if lane.delivered > lane.committed {
+			m.redeliverBefore[laneKey{origin, partition.number}] = lane.delivered
 		}
 	}
 }
 
-func (m *member) changed() {
+func (m *member) bumpVersion() {
 	m.version++
-	m.reads++
+	m.readVersion++
 }
 
-// failed: a heartbeat had no answer.
-func (m *member) failed(now time.Time) {
+// onFailure records a heartbeat that failed.
+func (m *member) onFailure(now time.Time) {
 	m.isFailing = true
-	m.pass(now)
+	m.advance(now)
 }
 
-// answered takes the answer to a heartbeat.
-func (m *member) answered(to beat, answer *meridianv1.HeartbeatResponse, now time.Time) *Error {
-	m.pass(now)
+// onResponse applies the response to a heartbeat.
+func (m *member) onResponse(to heartbeat, response *meridianv1.HeartbeatResponse, now time.Time) *Error {
+	m.advance(now)
 	switch {
 	case to.version != m.version:
-		// What it says of partitions is about what was, and is asked again. But the group has heard the member, if that is still the same life.
-		if !m.heard.IsZero() && to.sent.After(m.heard) {
-			m.heard, m.isFailing = to.sent, false
+		// The assignment is stale and will be requested again. The heartbeat still renewed the session, unless that has ended since.
+		if !m.renewedAt.IsZero() && to.sent.After(m.renewedAt) {
+			m.renewedAt, m.isFailing = to.sent, false
 		}
 		return nil
 	case now.Sub(to.sent) >= m.session:
-		// The session that it began is over.
+		// The session that this heartbeat started has already expired.
 		return nil
 	}
-	// Who has nothing needs no place.
-	at := &position{stream: answer.GetStreamId()}
-	if len(answer.GetCursor()) > 0 {
+	// The response has no cursor if no partitions are assigned.
+	pos := &position{stream: response.GetStreamId()}
+	if len(response.GetCursor()) > 0 {
 		var err error
-		if at, err = readPosition(answer.GetCursor()); err != nil {
+		if pos, err = readPosition(response.GetCursor()); err != nil {
 			return errorOf(err, nil)
 		}
 	}
-	if at.stream != answer.GetStreamId() {
-		return protocolError("the heartbeat response has a cursor for stream %d, expected stream %d", at.stream, answer.GetStreamId())
+	if pos.stream != response.GetStreamId() {
+		return protocolError("the heartbeat response has a cursor for stream %d, expected stream %d", pos.stream, response.GetStreamId())
 	}
-	m.heard, m.isFailing, m.generation = to.sent, false, answer.GetGeneration()
-	m.take(answer, at)
+	m.renewedAt, m.isFailing, m.generation = to.sent, false, response.GetGeneration()
+	m.applyAssignment(response, pos)
 	return nil
 }
 
-// take has the member hold what an answer gives it.
-func (m *member) take(answer *meridianv1.HeartbeatResponse, at *position) {
-	if answer.GetStreamId() != m.stream {
-		clear(m.seen)
+// applyAssignment replaces the held partitions with those in a heartbeat response.
+func (m *member) applyAssignment(response *meridianv1.HeartbeatResponse, pos *position) {
+	if response.GetStreamId() != m.stream {
+		clear(m.redeliverBefore)
 	}
 	held, hasChanged := map[uint32]*heldPartition{}, false
-	for _, given := range answer.GetPartitions() {
-		number := given.GetPartition()
+	for _, assigned := range response.GetPartitions() {
+		number := assigned.GetPartition()
 		partition := m.held[number]
-		isKept := partition != nil && partition.epoch == given.GetEpoch() && answer.GetStreamId() == m.stream
+		isRetained := partition != nil && partition.epoch == assigned.GetEpoch() && response.GetStreamId() == m.stream
 		switch {
-		case given.GetGiveUp() && (!isKept || m.told[number] != partition):
-			// Nothing was read of it: the next heartbeat is without it.
-			hasChanged = hasChanged || isKept
+		case assigned.GetGiveUp() && (!isRetained || m.announced[number] != partition):
+			// Nothing was read from this partition, so the next heartbeat can release it.
+			hasChanged = hasChanged || isRetained
 			continue
-		case !isKept:
-			partition = newHeldPartition(given, at)
+		case !isRetained:
+			partition = newHeldPartition(assigned, pos)
 			hasChanged = true
 		}
-		partition.repeatedBefore, partition.repeatedRegion = given.GetRepeatedBeforeHlc(), given.GetRepeatedRegion()
-		hasChanged = hasChanged || partition.isGivenUp != given.GetGiveUp()
-		partition.isGivenUp = given.GetGiveUp()
+		partition.repeatedBefore, partition.repeatedRegion = assigned.GetRepeatedBeforeHlc(), assigned.GetRepeatedRegion()
+		hasChanged = hasChanged || partition.isRevoked != assigned.GetGiveUp()
+		partition.isRevoked = assigned.GetGiveUp()
 		held[number] = partition
 	}
 	for number, partition := range m.held {
-		if held[number] != partition && answer.GetStreamId() == m.stream {
-			m.leave(partition)
+		if held[number] != partition && response.GetStreamId() == m.stream {
+			m.recordUncommitted(partition)
 		}
 	}
 	if hasChanged || len(held) != len(m.held) {
-		m.changed()
+		m.bumpVersion()
 	}
-	if m.streamPartitions != answer.GetStreamPartitions() {
-		// After a growth, the old subscription gets no more events.
-		m.streamPartitions = answer.GetStreamPartitions()
-		m.reads++
+	if m.streamPartitions != response.GetStreamPartitions() {
+		// After a partition increase, the old subscription gets no more events.
+		m.streamPartitions = response.GetStreamPartitions()
+		m.readVersion++
 	}
-	m.held, m.stream = held, answer.GetStreamId()
+	m.held, m.stream = held, response.GetStreamId()
 }
 
-func newHeldPartition(given *meridianv1.AssignedPartition, at *position) *heldPartition {
+func newHeldPartition(assigned *meridianv1.AssignedPartition, pos *position) *heldPartition {
 	partition := &heldPartition{
-		number: given.GetPartition(), epoch: given.GetEpoch(), lanes: map[Origin]*laneProgress{},
+		number: assigned.GetPartition(), epoch: assigned.GetEpoch(), lanes: map[Origin]*laneProgress{},
 	}
-	for lane, next := range at.next {
+	for lane, next := range pos.next {
 		if lane.partition == partition.number {
-			partition.lanes[lane.origin] = &laneProgress{given: next, done: next, committed: next}
+			partition.lanes[lane.origin] = &laneProgress{delivered: next, done: next, committed: next}
 		}
 	}
 	return partition
 }
 
-// news is what the application does not know yet.
-type news struct{ lost, revoked, assigned []*heldPartition }
+// assignmentChanges lists the partition changes that have not been announced to the application yet.
+type assignmentChanges struct{ lost, revoked, assigned []*heldPartition }
 
-func (n news) isNone() bool { return len(n.lost)+len(n.revoked)+len(n.assigned) == 0 }
+func (n assignmentChanges) isEmpty() bool { return len(n.lost)+len(n.revoked)+len(n.assigned) == 0 }
 
-// takeNews gives what has changed for the application. What is revoked stays held until it is released.
-func (m *member) takeNews() news {
-	var news news
-	for _, number := range slices.Sorted(maps.Keys(m.told)) {
-		switch partition := m.told[number]; {
+// takeChanges returns the changes to announce. Revoked partitions stay held until release is called.
+func (m *member) takeChanges() assignmentChanges {
+	var changes assignmentChanges
+	for _, number := range slices.Sorted(maps.Keys(m.announced)) {
+		switch partition := m.announced[number]; {
 		case m.held[number] != partition:
-			news.lost = append(news.lost, partition)
-			delete(m.told, number)
-		case partition.isGivenUp:
-			news.revoked = append(news.revoked, partition)
+			changes.lost = append(changes.lost, partition)
+			delete(m.announced, number)
+		case partition.isRevoked:
+			changes.revoked = append(changes.revoked, partition)
 		}
 	}
 	for _, number := range slices.Sorted(maps.Keys(m.held)) {
-		if m.told[number] == nil {
-			news.assigned = append(news.assigned, m.held[number])
-			m.told[number] = m.held[number]
+		if m.announced[number] == nil {
+			changes.assigned = append(changes.assigned, m.held[number])
+			m.announced[number] = m.held[number]
 		}
 	}
-	return news
+	return changes
 }
 
-// release leaves partitions to others: the next heartbeat is without them.
+// release gives up partitions, so the next heartbeat omits them.
 func (m *member) release(partitions []*heldPartition) {
 	for _, partition := range partitions {
 		if m.held[partition.number] == partition {
-			m.leave(partition)
+			m.recordUncommitted(partition)
 			delete(m.held, partition.number)
 		}
-		if m.told[partition.number] == partition {
-			delete(m.told, partition.number)
+		if m.announced[partition.number] == partition {
+			delete(m.announced, partition.number)
 		}
 	}
-	m.changed()
+	m.bumpVersion()
 }
 
-// isReadable: events of it may be given.
+// isReadable reports whether the partition's events may be delivered.
 func (m *member) isReadable(partition *heldPartition) bool {
-	return partition != nil && m.held[partition.number] == partition && !partition.isGivenUp && !partition.isPaused
+	return partition != nil && m.held[partition.number] == partition && !partition.isRevoked && !partition.isPaused
 }
 
-// readable is what to read, and from where.
+// readable returns the partitions to read and the position to read from.
 func (m *member) readable() ([]uint32, *position) {
 	var partitions []uint32
-	at := &position{stream: m.stream, next: map[lanePlace]uint64{}}
-	for _, number := range slices.Sorted(maps.Keys(m.told)) {
-		partition := m.told[number]
+	pos := &position{stream: m.stream, next: map[laneKey]uint64{}}
+	for _, number := range slices.Sorted(maps.Keys(m.announced)) {
+		partition := m.announced[number]
 		if !m.isReadable(partition) {
 			continue
 		}
 		partitions = append(partitions, number)
 		for origin, lane := range partition.lanes {
-			at.next[lanePlace{origin, number}] = lane.given
+			pos.next[laneKey{origin, number}] = lane.delivered
 		}
 	}
-	return partitions, at
+	return partitions, pos
 }
 
-// pause stops or resumes reading of partitions; none named: all.
+// pause pauses or resumes the given partitions, or all if numbers is empty.
 func (m *member) pause(isPaused bool, numbers []uint32) {
 	for number, partition := range m.held {
 		if (len(numbers) == 0 || slices.Contains(numbers, number)) && partition.isPaused != isPaused {
 			partition.isPaused = isPaused
-			m.reads++
+			m.readVersion++
 		}
 	}
 }
 
-// give has the application take what ends before an offset of a lane. Nil: it is not its to take any more.
-func (m *member) give(lane Lane, next uint64, now time.Time) *heldPartition {
-	m.pass(now)
-	partition := m.told[lane.Partition]
+// deliver records that a lane was delivered up to offset next. It returns nil if the partition is no longer readable.
+func (m *member) deliver(lane Lane, next uint64, now time.Time) *heldPartition {
+	m.advance(now)
+	partition := m.announced[lane.Partition]
 	if !m.isReadable(partition) || lane.Stream != m.stream {
 		return nil
 	}
@@ -320,49 +319,49 @@ func (m *member) give(lane Lane, next uint64, now time.Time) *heldPartition {
 		progress = &laneProgress{}
 		partition.lanes[lane.Origin] = progress
 	}
-	progress.given = next
-	m.inHand, m.busySince = progress, now
+	progress.delivered = next
+	m.currentLane, m.busySince = progress, now
 	return partition
 }
 
-// asks: the application waits for what comes, and is done with what it had.
-func (m *member) asks(now time.Time) {
-	m.pass(now)
-	if m.inHand != nil && !m.isManual {
-		m.inHand.done = m.inHand.given
+// markPolling records that the application has processed its current event and is waiting for the next.
+func (m *member) markPolling(now time.Time) {
+	m.advance(now)
+	if m.currentLane != nil && !m.isManual {
+		m.currentLane.done = m.currentLane.delivered
 	}
 	if m.isStuck {
 		m.isStuck = false
-		m.changed()
+		m.bumpVersion()
 	}
-	m.inHand, m.busySince = nil, time.Time{}
+	m.currentLane, m.busySince = nil, time.Time{}
 }
 
-// keepsBusy: the application does something else than to wait for events.
-func (m *member) keepsBusy(now time.Time) {
+// markBusy starts the MaxHandling timer, unless it is running.
+func (m *member) markBusy(now time.Time) {
 	if m.busySince.IsZero() {
 		m.busySince = now
 	}
 }
 
-// mayBeRepeated: whoever had the partition went without a word, or this member itself was given the event before.
+// mayBeRepeated reports whether the previous owner may have processed the event without committing, or this member has received it before.
 func (m *member) mayBeRepeated(event *ConsumedEvent) bool {
-	partition := m.told[event.Lane.Partition]
+	partition := m.announced[event.Lane.Partition]
 	return event.HLC < partition.repeatedBefore || partition.repeatedRegion == uint32(event.Lane.Origin.Region) ||
-		event.Offset < m.seen[lanePlace{event.Lane.Origin, event.Lane.Partition}]
+		event.Offset < m.redeliverBefore[laneKey{event.Lane.Origin, event.Lane.Partition}]
 }
 
-// doneWithAll: the application says that it is done with all that it was given.
-func (m *member) doneWithAll() {
-	for _, partition := range m.told {
+// markAllProcessed marks all delivered events as processed.
+func (m *member) markAllProcessed() {
+	for _, partition := range m.announced {
 		for _, lane := range partition.lanes {
-			lane.done = lane.given
+			lane.done = lane.delivered
 		}
 	}
 }
 
-// doneWith one event, and all before it in its lane. False: its partition was lost since.
-func (m *member) doneWith(partition *heldPartition, event *ConsumedEvent) bool {
+// markProcessed marks an event and all earlier events of its lane as processed. It returns false if the partition has been lost.
+func (m *member) markProcessed(partition *heldPartition, event *ConsumedEvent) bool {
 	if partition == nil || m.held[partition.number] != partition {
 		return false
 	}
@@ -371,24 +370,24 @@ func (m *member) doneWith(partition *heldPartition, event *ConsumedEvent) bool {
 	return true
 }
 
-// commit is what is to be committed.
-type commit struct {
-	holds []*meridianv1.HeldPartition
-	at    *position
-	of    map[uint32]*heldPartition
-	// What the application is done with, and the member has lost.
+// commitPlan holds the offsets to commit and their partitions.
+type commitPlan struct {
+	holds      []*meridianv1.HeldPartition
+	pos        *position
+	partitions map[uint32]*heldPartition
+	// Partitions that have processed events but were lost before the commit.
 	lost []uint32
 }
 
-func (m *member) uncommitted(now time.Time) commit {
-	m.pass(now)
-	due := commit{at: &position{stream: m.stream, next: map[lanePlace]uint64{}}, of: map[uint32]*heldPartition{}}
-	for _, number := range slices.Sorted(maps.Keys(m.told)) {
-		partition := m.told[number]
-		moved := map[lanePlace]uint64{}
+func (m *member) uncommitted(now time.Time) commitPlan {
+	m.advance(now)
+	due := commitPlan{pos: &position{stream: m.stream, next: map[laneKey]uint64{}}, partitions: map[uint32]*heldPartition{}}
+	for _, number := range slices.Sorted(maps.Keys(m.announced)) {
+		partition := m.announced[number]
+		moved := map[laneKey]uint64{}
 		for origin, lane := range partition.lanes {
 			if lane.done > lane.committed {
-				moved[lanePlace{origin, number}] = lane.done
+				moved[laneKey{origin, number}] = lane.done
 			}
 		}
 		switch {
@@ -396,27 +395,27 @@ func (m *member) uncommitted(now time.Time) commit {
 		case m.held[number] != partition:
 			due.lost = append(due.lost, number)
 		default:
-			due.of[number] = partition
-			maps.Copy(due.at.next, moved)
+			due.partitions[number] = partition
+			maps.Copy(due.pos.next, moved)
 		}
 	}
-	due.holds = holdsOf(due.of)
+	due.holds = holdsOf(due.partitions)
 	return due
 }
 
-// committed notes what a commit came to. What it has lost by that, the member holds no more.
-func (m *member) committed(due commit, lost []uint32) {
-	for lane, done := range due.at.next {
+// onCommitted applies the result of a commit, and drops the partitions that it reported as lost.
+func (m *member) onCommitted(due commitPlan, lost []uint32) {
+	for lane, done := range due.pos.next {
 		if !slices.Contains(lost, lane.partition) {
-			progress := due.of[lane.partition].lanes[lane.origin]
+			progress := due.partitions[lane.partition].lanes[lane.origin]
 			progress.committed = max(progress.committed, done)
 		}
 	}
 	for _, number := range lost {
-		if partition := due.of[number]; partition != nil && m.held[number] == partition {
-			m.leave(partition)
+		if partition := due.partitions[number]; partition != nil && m.held[number] == partition {
+			m.recordUncommitted(partition)
 			delete(m.held, number)
-			m.changed()
+			m.bumpVersion()
 		}
 	}
 }

@@ -9,100 +9,99 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// memberLife is a member with a clock that stands still between two steps, and the heartbeat that it has under way.
-type memberLife struct {
-	t      *testing.T
-	now    time.Time
-	member member
-	beat   beat
-	isDue  bool
-	news   news
-	told   string
+// memberFixture holds a member, a manual clock and the in-flight heartbeat.
+type memberFixture struct {
+	t         *testing.T
+	now       time.Time
+	member    member
+	heartbeat heartbeat
+	isDue     bool
+	changes   assignmentChanges
+	announced string
 }
 
-// memberStep is something that happens, and what comes of it: what the application is told (+ assigned, - to be given up, ! lost), and what
-// the next heartbeat says.
+// memberStep is an action with its expected results: the announced changes (+ assigned, - revoked, ! lost) and the next heartbeat.
 type memberStep struct {
-	after time.Duration
-	does  func(*memberLife)
-	told  string
-	beat  string
+	after     time.Duration
+	action    func(*memberFixture)
+	announced string
+	heartbeat string
 }
 
-func (l *memberLife) step(step memberStep) (string, string) {
+func (l *memberFixture) step(step memberStep) (string, string) {
 	l.now = l.now.Add(step.after)
-	step.does(l)
-	l.beat, l.isDue = l.member.next(l.now)
-	l.news, l.told = l.member.takeNews(), ""
-	for at, partitions := range [][]*heldPartition{l.news.lost, l.news.revoked, l.news.assigned} {
+	step.action(l)
+	l.heartbeat, l.isDue = l.member.next(l.now)
+	l.changes, l.announced = l.member.takeChanges(), ""
+	for index, partitions := range [][]*heldPartition{l.changes.lost, l.changes.revoked, l.changes.assigned} {
 		for _, partition := range partitions {
-			l.told += string("!-+"[at]) + fmt.Sprint(partition.number)
+			l.announced += string("!-+"[pos]) + fmt.Sprint(partition.number)
 		}
 	}
 	if !l.isDue {
-		return l.told, "none"
+		return l.announced, "none"
 	}
-	said := fmt.Sprintf("g%d", l.beat.generation)
-	for _, held := range l.beat.holds {
-		said += fmt.Sprintf(" %d/%d", held.GetPartition(), held.GetEpoch())
+	summary := fmt.Sprintf("g%d", l.heartbeat.generation)
+	for _, held := range l.heartbeat.holds {
+		summary += fmt.Sprintf(" %d/%d", held.GetPartition(), held.GetEpoch())
 	}
-	if l.beat.wait > 0 {
-		said += " waits"
+	if l.heartbeat.wait > 0 {
+		summary += " waits"
 	}
-	return l.told, said
+	return l.announced, summary
 }
 
-// answer gives partitions as NUMBER/EPOCH, with a minus behind what is to be given up. The group's positions are 10 in each.
-func answer(stream, generation uint64, partitions string) *meridianv1.HeartbeatResponse {
-	answer := &meridianv1.HeartbeatResponse{StreamId: stream, Generation: generation}
-	at := position{stream: stream, next: map[lanePlace]uint64{}}
+// heartbeatResponse assigns partitions written as NUMBER/EPOCH. A trailing minus revokes the partition. All committed offsets are 10.
+func heartbeatResponse(stream, generation uint64, partitions string) *meridianv1.HeartbeatResponse {
+	response := &meridianv1.HeartbeatResponse{StreamId: stream, Generation: generation}
+	pos := position{stream: stream, next: map[laneKey]uint64{}}
 	for text := range strings.FieldsSeq(partitions) {
-		given := &meridianv1.AssignedPartition{GiveUp: strings.HasSuffix(text, "-"), RepeatedBeforeHlc: 7}
-		if _, err := fmt.Sscanf(text, "%d/%d", &given.Partition, &given.Epoch); err != nil {
+		delivered := &meridianv1.AssignedPartition{GiveUp: strings.HasSuffix(text, "-"), RepeatedBeforeHlc: 7}
+		if _, err := fmt.Sscanf(text, "%d/%d", &delivered.Partition, &delivered.Epoch); err != nil {
 			panic(err)
 		}
-		answer.Partitions = append(answer.Partitions, given)
-		at.next[lanePlace{Origin{Region: 1}, given.GetPartition()}] = 10
+		response.Partitions = append(response.Partitions, delivered)
+		pos.next[laneKey{Origin{Region: 1}, delivered.GetPartition()}] = 10
 	}
-	answer.Cursor = at.bytes()
-	return answer
+	response.Cursor = pos.bytes()
+	return response
 }
 
-func answersOf(stream, generation uint64, partitions string) func(*memberLife) {
-	return func(l *memberLife) {
-		if err := l.member.answered(l.beat, answer(stream, generation, partitions), l.now); err != nil {
+func respondForStream(stream, generation uint64, partitions string) func(*memberFixture) {
+	return func(l *memberFixture) {
+		if err := l.member.onResponse(l.heartbeat, heartbeatResponse(stream, generation, partitions), l.now); err != nil {
 			l.t.Fatal(err)
 		}
 	}
 }
 
-func answers(generation uint64, partitions string) func(*memberLife) {
-	return answersOf(1, generation, partitions)
+func respond(generation uint64, partitions string) func(*memberFixture) {
+	return respondForStream(1, generation, partitions)
 }
 
-func fails(l *memberLife) { l.member.failed(l.now) }
+func failHeartbeat(l *memberFixture) { l.member.onFailure(l.now) }
 
-func passes(*memberLife) {}
+func doNothing(*memberFixture) {}
 
-func asks(l *memberLife) { l.member.asks(l.now) }
+func poll(l *memberFixture) { l.member.markPolling(l.now) }
 
-func releases(l *memberLife) { l.member.release(l.news.revoked) }
+func releaseRevoked(l *memberFixture) { l.member.release(l.changes.revoked) }
 
-// handles has the application be done with an event, or find that it is not given.
-func handles(partition uint32, offset uint64, isGiven bool) func(*memberLife) {
-	return func(l *memberLife) {
+// processEvent delivers and processes an event, and checks whether the member allowed the delivery.
+func processEvent(partition uint32, offset uint64, isDelivered bool) func(*memberFixture) {
+	return func(l *memberFixture) {
 		l.t.Helper()
-		of := l.member.give(Lane{Stream: l.member.stream, Partition: partition, Origin: Origin{Region: 1}}, offset+1, l.now)
-		if (of != nil) != isGiven {
-			l.t.Errorf("event %d of partition %d is given: %v", offset, partition, of != nil)
+		partition := l.member.deliver(Lane{Stream: l.member.stream, Partition: partition, Origin: Origin{Region: 1}}, offset+1, l.now)
+		if (partition != nil) != isDelivered {
+			l.t.Errorf("event %d of partition %d: delivered = %v", offset, partition, partition != nil)
 		}
-		l.member.asks(l.now)
+		l.member.markPolling(l.now)
 	}
 }
 
-// marks checks whether an event of partition 0 is marked as one that may come again.
-func marks(offset uint64, want bool) func(*memberLife) {
-	return func(l *memberLife) {
+// expectRepeated checks whether an event of partition 0 is flagged as a possible repeat.
+func expectRepeated(offset uint64, want bool) func(*memberFixture) {
+	return func(l *memberFixture) {
 		event := ConsumedEvent{Lane: Lane{Stream: 1, Origin: Origin{Region: 1}}, Offset: offset, HLC: 7}
 		if l.member.mayBeRepeated(&event) != want {
 			l.t.Errorf("event %d is marked: %v", offset, !want)
@@ -110,171 +109,171 @@ func marks(offset uint64, want bool) func(*memberLife) {
 	}
 }
 
-// allOf does several things at one moment.
-func allOf(does ...func(*memberLife)) func(*memberLife) {
-	return func(l *memberLife) {
-		for _, do := range does {
+// allOf combines several actions into one step.
+func allOf(actions ...func(*memberFixture)) func(*memberFixture) {
+	return func(l *memberFixture) {
+		for _, do := range actions {
 			do(l)
 		}
 	}
 }
 
-// reads checks where reading goes on, as PARTITION:OFFSET.
-func reads(want string) func(*memberLife) {
-	return func(l *memberLife) {
+// expectReadable checks the read positions, written as PARTITION:OFFSET.
+func expectReadable(want string) func(*memberFixture) {
+	return func(l *memberFixture) {
 		l.t.Helper()
-		partitions, at := l.member.readable()
-		var said []string
+		partitions, pos := l.member.readable()
+		var summary []string
 		for _, partition := range partitions {
-			said = append(said, fmt.Sprintf("%d:%d", partition, at.next[lanePlace{Origin{Region: 1}, partition}]))
+			summary = append(summary, fmt.Sprintf("%d:%d", partition, pos.next[laneKey{Origin{Region: 1}, partition}]))
 		}
-		if got := strings.Join(said, " "); got != want {
-			l.t.Errorf("it reads %q, and not %q", got, want)
+		if got := strings.Join(summary, " "); got != want {
+			l.t.Errorf("read positions: got %q, want %q", got, want)
 		}
 	}
 }
 
-// commits checks what is to be committed, and has the cluster say what of it is lost.
-func commits(want string, lost ...uint32) func(*memberLife) {
-	return func(l *memberLife) {
+// expectCommit checks the offsets to commit, then applies a response that reports the given partitions as lost.
+func expectCommit(want string, lost ...uint32) func(*memberFixture) {
+	return func(l *memberFixture) {
 		l.t.Helper()
 		due := l.member.uncommitted(l.now)
-		said := ""
+		summary := ""
 		for _, held := range due.holds {
-			said += fmt.Sprintf("%d/%d:%d", held.GetPartition(), held.GetEpoch(), due.at.next[lanePlace{Origin{Region: 1}, held.GetPartition()}])
+			summary += fmt.Sprintf("%d/%d:%d", held.GetPartition(), held.GetEpoch(), due.pos.next[laneKey{Origin{Region: 1}, held.GetPartition()}])
 		}
 		if len(due.lost) > 0 {
-			said += fmt.Sprint("lost", due.lost)
+			summary += fmt.Sprint("lost", due.lost)
 		}
-		if said != want {
-			l.t.Errorf("it commits %q, and not %q", said, want)
+		if summary != want {
+			l.t.Errorf("commit: got %q, want %q", summary, want)
 		}
-		l.member.committed(due, lost)
+		l.member.onCommitted(due, lost)
 	}
 }
 
-func TestMember(t *testing.T) {
+func TestMemberStateMachine(t *testing.T) {
 	const second = time.Second
-	joins := memberStep{0, answers(1, "0/1 1/1"), "+0+1", "g1 0/1 1/1 waits"}
+	joins := memberStep{0, respond(1, "0/1 1/1"), "+0+1", "g1 0/1 1/1 waits"}
 	for name, steps := range map[string][]memberStep{
-		"joins, and goes on where the group was": {joins, {0, reads("0:10 1:10"), "", "g1 0/1 1/1 waits"}},
-		"an answer is lost: the next heartbeat is answered at once": {
+		"joins and resumes from the committed offsets": {joins, {0, expectReadable("0:10 1:10"), "", "g1 0/1 1/1 waits"}},
+		"the heartbeat after a failure does not long-poll": {
 			joins,
-			{second, fails, "", "g1 0/1 1/1"},
-			{second, answers(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
+			{second, failHeartbeat, "", "g1 0/1 1/1"},
+			{second, respond(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
 		},
-		"all answers are lost: the session counts from when the last one that was answered was sent": {
+		"the session expires relative to the send time of the last answered heartbeat": {
 			joins,
-			{4 * second, answers(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
-			{5 * second, fails, "", "g1 0/1 1/1"},
-			// The answered one was sent at 0 s.
-			{second, handles(0, 10, false), "!0!1", "g1"},
-			{second, answers(9, "1/4"), "+1", "g9 1/4 waits"},
+			{4 * second, respond(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
+			{5 * second, failHeartbeat, "", "g1 0/1 1/1"},
+			// The last answered heartbeat was sent at 0 s.
+			{second, processEvent(0, 10, false), "!0!1", "g1"},
+			{second, respond(9, "1/4"), "+1", "g9 1/4 waits"},
 		},
-		"an answer to a heartbeat that is older than a session begins none": {
-			{11 * second, answers(1, "0/1"), "", "g0"},
-			{second, answers(1, "0/1"), "+0", "g1 0/1 waits"},
+		"a response later than the session timeout starts no session": {
+			{11 * second, respond(1, "0/1"), "", "g0"},
+			{second, respond(1, "0/1"), "+0", "g1 0/1 waits"},
 		},
-		"an answer of before the session's end changes nothing after it": {
+		"a response is ignored after the session has expired": {
 			joins,
-			{11 * second, answers(2, "0/1 1/1"), "!0!1", "g1"},
+			{11 * second, respond(2, "0/1 1/1"), "!0!1", "g1"},
 		},
-		"gives up: no more events, a commit, and a heartbeat without it": {
+		"a revoked partition is stopped, committed and released": {
 			joins,
-			{0, handles(1, 10, true), "", "g1 0/1 1/1 waits"},
-			{second, answers(2, "0/1 1/1-"), "-1", "g2 0/1 1/1 waits"},
-			{0, allOf(handles(1, 11, false), reads("0:10"), commits("1/1:11")), "-1", "g2 0/1 1/1 waits"},
-			{0, releases, "", "g2 0/1 waits"},
-			{0, answers(3, "0/1"), "", "g3 0/1 waits"},
+			{0, processEvent(1, 10, true), "", "g1 0/1 1/1 waits"},
+			{second, respond(2, "0/1 1/1-"), "-1", "g2 0/1 1/1 waits"},
+			{0, allOf(processEvent(1, 11, false), expectReadable("0:10"), expectCommit("1/1:11")), "-1", "g2 0/1 1/1 waits"},
+			{0, releaseRevoked, "", "g2 0/1 waits"},
+			{0, respond(3, "0/1"), "", "g3 0/1 waits"},
 		},
-		"gives up, and loses it before it is done": {
+		"a revoked partition is lost before its commit": {
 			joins,
-			{0, handles(1, 10, true), "", "g1 0/1 1/1 waits"},
-			{second, answers(2, "0/1 1/1-"), "-1", "g2 0/1 1/1 waits"},
-			{second, allOf(answers(3, "0/1"), commits("lost[1]")), "!1", "g3 0/1 waits"},
-			{0, commits(""), "", "g3 0/1 waits"},
+			{0, processEvent(1, 10, true), "", "g1 0/1 1/1 waits"},
+			{second, respond(2, "0/1 1/1-"), "-1", "g2 0/1 1/1 waits"},
+			{second, allOf(respond(3, "0/1"), expectCommit("lost[1]")), "!1", "g3 0/1 waits"},
+			{0, expectCommit(""), "", "g3 0/1 waits"},
 		},
-		"an answer from before a partition was released does not bring it back": {
+		"a stale response does not restore a released partition": {
 			joins,
-			{second, answers(2, "0/1 1/1-"), "-1", "g2 0/1 1/1 waits"},
-			{second, allOf(releases, answers(3, "0/1 1/1")), "", "g2 0/1 waits"},
-			// But it was a sign of life, sent after 1 s.
-			{8 * second, passes, "", "g2 0/1 waits"},
-			{second, passes, "!0", "g2"},
+			{second, respond(2, "0/1 1/1-"), "-1", "g2 0/1 1/1 waits"},
+			{second, allOf(releaseRevoked, respond(3, "0/1 1/1")), "", "g2 0/1 waits"},
+			// The stale heartbeat, sent at 1 s, still renewed the session.
+			{8 * second, doNothing, "", "g2 0/1 waits"},
+			{second, doNothing, "!0", "g2"},
 		},
-		"what is to be given up before anything was read of it is left out at once": {
-			{0, answers(1, "0/1 1/1-"), "+0", "g1 0/1 waits"},
+		"a partition revoked before any read is released immediately": {
+			{0, respond(1, "0/1 1/1-"), "+0", "g1 0/1 waits"},
 		},
-		"a partition that was another's meanwhile begins where the group is": {
+		"a reassigned partition resumes from the committed offset": {
 			joins,
-			{0, allOf(handles(0, 10, true), handles(1, 10, true), reads("0:11 1:11")), "", "g1 0/1 1/1 waits"},
-			{second, answers(4, "0/1 1/3"), "!1+1", "g4 0/1 1/3 waits"},
-			{0, allOf(reads("0:11 1:10"), commits("0/1:11")), "", "g4 0/1 1/3 waits"},
+			{0, allOf(processEvent(0, 10, true), processEvent(1, 10, true), expectReadable("0:11 1:11")), "", "g1 0/1 1/1 waits"},
+			{second, respond(4, "0/1 1/3"), "!1+1", "g4 0/1 1/3 waits"},
+			{0, allOf(expectReadable("0:11 1:10"), expectCommit("0/1:11")), "", "g4 0/1 1/3 waits"},
 		},
-		"the stream was made again": {
+		"the stream is recreated": {
 			joins,
-			{0, handles(0, 10, true), "", "g1 0/1 1/1 waits"},
-			{second, answersOf(2, 1, "0/1"), "!0!1+0", "g1 0/1 waits"},
-			{0, allOf(reads("0:10"), commits("")), "", "g1 0/1 waits"},
+			{0, processEvent(0, 10, true), "", "g1 0/1 1/1 waits"},
+			{second, respondForStream(2, 1, "0/1"), "!0!1+0", "g1 0/1 waits"},
+			{0, allOf(expectReadable("0:10"), expectCommit("")), "", "g1 0/1 waits"},
 		},
-		"a commit tells first that a partition is lost": {
+		"a commit response reports a lost partition": {
 			joins,
-			{0, allOf(handles(0, 10, true), handles(1, 12, true)), "", "g1 0/1 1/1 waits"},
-			{0, commits("0/1:111/1:13", 1), "!1", "g1 0/1 waits"},
-			{0, commits(""), "", "g1 0/1 waits"},
+			{0, allOf(processEvent(0, 10, true), processEvent(1, 12, true)), "", "g1 0/1 1/1 waits"},
+			{0, expectCommit("0/1:111/1:13", 1), "!1", "g1 0/1 waits"},
+			{0, expectCommit(""), "", "g1 0/1 waits"},
 		},
 		"a slow handler keeps its partitions, and a stuck one loses them until it comes back": {
 			joins,
-			{0, func(l *memberLife) { l.member.give(Lane{Stream: 1, Origin: Origin{Region: 1}}, 11, l.now) }, "", "g1 0/1 1/1 waits"},
-			{4 * second, answers(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
-			{4 * second, answers(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
-			{4 * second, answers(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
-			{4 * second, answers(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
-			{4 * second, commits(""), "!0!1", "none"},
-			{30 * second, passes, "", "none"},
-			{second, allOf(asks, commits("")), "", "g1"},
-			{second, answers(1, "0/1"), "+0", "g1 0/1 waits"},
-			{0, allOf(marks(10, true), marks(11, false)), "", "g1 0/1 waits"},
+			{0, func(l *memberFixture) { l.member.deliver(Lane{Stream: 1, Origin: Origin{Region: 1}}, 11, l.now) }, "", "g1 0/1 1/1 waits"},
+			{4 * second, respond(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
+			{4 * second, respond(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
+			{4 * second, respond(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
+			{4 * second, respond(1, "0/1 1/1"), "", "g1 0/1 1/1 waits"},
+			{4 * second, expectCommit(""), "!0!1", "none"},
+			{30 * second, doNothing, "", "none"},
+			{second, allOf(poll, expectCommit("")), "", "g1"},
+			{second, respond(1, "0/1"), "+0", "g1 0/1 waits"},
+			{0, allOf(expectRepeated(10, true), expectRepeated(11, false)), "", "g1 0/1 waits"},
 		},
 		"a paused partition is kept, and not read": {
 			joins,
-			{0, func(l *memberLife) { l.member.pause(true, []uint32{0}) }, "", "g1 0/1 1/1 waits"},
-			{0, allOf(reads("1:10"), handles(0, 10, false)), "", "g1 0/1 1/1 waits"},
-			{0, func(l *memberLife) { l.member.pause(false, nil) }, "", "g1 0/1 1/1 waits"},
-			{0, reads("0:10 1:10"), "", "g1 0/1 1/1 waits"},
+			{0, func(l *memberFixture) { l.member.pause(true, []uint32{0}) }, "", "g1 0/1 1/1 waits"},
+			{0, allOf(expectReadable("1:10"), processEvent(0, 10, false)), "", "g1 0/1 1/1 waits"},
+			{0, func(l *memberFixture) { l.member.pause(false, nil) }, "", "g1 0/1 1/1 waits"},
+			{0, expectReadable("0:10 1:10"), "", "g1 0/1 1/1 waits"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			life := &memberLife{t: t, now: time.Unix(1_000_000, 0), member: newMember(10*second, 20*second, false)}
-			life.beat, life.isDue = life.member.next(life.now)
-			for at, step := range steps {
-				if told, beat := life.step(step); told != step.told || beat != step.beat {
-					t.Fatalf("step %d: told %q, beat %q; expected %q, %q", at+1, told, beat, step.told, step.beat)
+			fixture := &memberFixture{t: t, now: time.Unix(1_000_000, 0), member: newMember(10*second, 20*second, false)}
+			fixture.heartbeat, fixture.isDue = fixture.member.next(fixture.now)
+			for index, step := range steps {
+				if announced, heartbeat := fixture.step(step); announced != step.announced || heartbeat != step.heartbeat {
+					t.Fatalf("step %d: announced %q, heartbeat %q; expected %q, %q", index+1, announced, heartbeat, step.announced, step.heartbeat)
 				}
 			}
 		})
 	}
 }
 
-// What the application commits itself: nothing goes by itself, and an event of a partition that was lost since counts no more.
+// In manual mode, nothing is committed automatically, and an event of a lost partition cannot be committed.
 func TestManualCommit(t *testing.T) {
 	now := time.Unix(1_000_000, 0)
-	life := &memberLife{t: t, now: now, member: newMember(10*time.Second, time.Minute, true)}
-	life.step(memberStep{0, passes, "", ""})
-	life.step(memberStep{0, answers(1, "0/1"), "", ""})
+	fixture := &memberFixture{t: t, now: now, member: newMember(10*time.Second, time.Minute, true)}
+	fixture.step(memberStep{0, doNothing, "", ""})
+	fixture.step(memberStep{0, respond(1, "0/1"), "", ""})
 	lane := Lane{Stream: 1, Origin: Origin{Region: 1}}
-	of := life.member.give(lane, 11, now)
-	life.member.asks(now)
-	life.member.give(lane, 12, now)
-	commits("")(life)
-	if !life.member.doneWith(of, &ConsumedEvent{Lane: lane, Offset: 10}) {
-		t.Error("the event is not its own")
+	partition := fixture.member.deliver(lane, 11, now)
+	fixture.member.markPolling(now)
+	fixture.member.deliver(lane, 12, now)
+	expectCommit("")(fixture)
+	if !fixture.member.markProcessed(partition, &ConsumedEvent{Lane: lane, Offset: 10}) {
+		t.Error("markProcessed rejected an event of a held partition")
 	}
-	commits("0/1:11")(life)
-	life.member.doneWithAll()
-	commits("0/1:12")(life)
-	life.step(memberStep{0, answers(3, "0/3"), "", ""})
-	if life.member.doneWith(of, &ConsumedEvent{Lane: lane, Offset: 11}) {
-		t.Error("the partition was another's meanwhile")
+	expectCommit("0/1:11")(fixture)
+	fixture.member.markAllProcessed()
+	expectCommit("0/1:12")(fixture)
+	fixture.step(memberStep{0, respond(3, "0/3"), "", ""})
+	if fixture.member.markProcessed(partition, &ConsumedEvent{Lane: lane, Offset: 11}) {
+		t.Error("markProcessed accepted an event of a reassigned partition")
 	}
 }

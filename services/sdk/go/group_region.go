@@ -13,8 +13,8 @@ import (
 // Nodes enforce the same rule for queue workers. Heartbeats do not name a region, so for groups the client enforces it.
 
 // send makes a call with retries, in the group's region.
-func (g *GroupConsumer) send(ctx context.Context, method string, request, answer any) error {
-	_, err := g.client.retry(ctx, g.pick, func(at *node) *Error { return g.attempt(ctx, at, method, request, answer) })
+func (g *GroupConsumer) send(ctx context.Context, method string, request, response any) error {
+	_, err := g.client.retry(ctx, g.pick, func(target *node) *Error { return g.attempt(ctx, target, method, request, response) })
 	return err
 }
 
@@ -24,10 +24,10 @@ func (g *GroupConsumer) pick() *node {
 }
 
 // attempt makes one try of a call, unless the member must not use the node's region.
-func (g *GroupConsumer) attempt(ctx context.Context, at *node, method string, request, answer any) *Error {
-	region, err := g.checkRegion(ctx, at)
+func (g *GroupConsumer) attempt(ctx context.Context, target *node, method string, request, response any) *Error {
+	region, err := g.checkRegion(ctx, target)
 	if err == nil {
-		err = g.client.attempt(ctx, at, method, request, answer, nil)
+		err = g.client.attempt(ctx, target, method, request, response, nil)
 	}
 	switch {
 	case err == nil && method == meridianv1.GroupService_Heartbeat_FullMethodName:
@@ -39,23 +39,23 @@ func (g *GroupConsumer) attempt(ctx context.Context, at *node, method string, re
 }
 
 // checkRegion returns the node's region, or a retryable error if the group belongs to another region.
-func (g *GroupConsumer) checkRegion(ctx context.Context, at *node) (string, *Error) {
+func (g *GroupConsumer) checkRegion(ctx context.Context, target *node) (string, *Error) {
 	if g.options.Scope == GroupScopeGlobal {
 		return "", nil
 	}
 	all := g.client.nodes
-	region, isPlaced := all.regionOf(at)
-	if !isPlaced {
-		if _, err := g.topology(ctx, at); err != nil {
+	region, hasKnownRegion := all.regionOf(target)
+	if !hasKnownRegion {
+		if _, err := g.topology(ctx, target); err != nil {
 			return "", err
 		}
-		region, _ = all.regionOf(at)
+		region, _ = all.regionOf(target)
 	}
 	home, _ := g.home.get()
 	if first, _ := all.regionOf(all.first()); region == home || home == "" && region == first {
 		return region, nil
 	}
-	group, err := g.find(ctx, at, "")
+	group, err := g.find(ctx, target, "")
 	switch {
 	case err != nil:
 		return "", err
@@ -65,7 +65,7 @@ func (g *GroupConsumer) checkRegion(ctx context.Context, at *node) (string, *Err
 		return "", g.belongsTo(home)
 	}
 	// The member is starting while its first endpoint is down, and would create the group here.
-	topology, err := g.topology(ctx, at)
+	topology, err := g.topology(ctx, target)
 	if err != nil {
 		return "", err
 	}
@@ -73,7 +73,7 @@ func (g *GroupConsumer) checkRegion(ctx context.Context, at *node) (string, *Err
 		if other.GetName() == region || !all.mayReach(other.GetName()) {
 			continue
 		}
-		if group, err = g.find(ctx, at, other.GetName()); err != nil {
+		if group, err = g.find(ctx, target, other.GetName()); err != nil {
 			return "", err
 		}
 		if group != nil && group.GetScope() != meridianv1.GroupScope_GROUP_SCOPE_GLOBAL {
@@ -83,24 +83,24 @@ func (g *GroupConsumer) checkRegion(ctx context.Context, at *node) (string, *Err
 	return region, nil
 }
 
-func (g *GroupConsumer) topology(ctx context.Context, at *node) (*meridianv1.GetTopologyResponse, *Error) {
-	answer := &meridianv1.GetTopologyResponse{}
-	if err := g.client.attempt(ctx, at, meridianv1.ClusterService_GetTopology_FullMethodName, &meridianv1.GetTopologyRequest{}, answer, nil); err != nil {
+func (g *GroupConsumer) topology(ctx context.Context, target *node) (*meridianv1.GetTopologyResponse, *Error) {
+	response := &meridianv1.GetTopologyResponse{}
+	if err := g.client.attempt(ctx, target, meridianv1.ClusterService_GetTopology_FullMethodName, &meridianv1.GetTopologyRequest{}, response, nil); err != nil {
 		return nil, err
 	}
-	g.client.nodes.place(at, answer)
-	return answer, nil
+	g.client.nodes.recordTopology(target, response)
+	return response, nil
 }
 
-// find returns the group as a region has it, or nil. An empty region is the node's own. The node answers from its mirrors, so the region
-// may be down.
-func (g *GroupConsumer) find(ctx context.Context, at *node, region string) (*meridianv1.GroupSummary, *Error) {
+// find looks up the group in a region, or in the node's own if region is empty. It returns nil if there is no such group. The node answers
+// from its mirrors, so the region may be down.
+func (g *GroupConsumer) find(ctx context.Context, target *node, region string) (*meridianv1.GroupSummary, *Error) {
 	request := &meridianv1.ListGroupsRequest{Stream: g.request().GetStream(), Group: g.group, Region: region}
-	answer := &meridianv1.ListGroupsResponse{}
-	if err := g.client.attempt(ctx, at, meridianv1.GroupService_ListGroups_FullMethodName, request, answer, nil); err != nil {
+	response := &meridianv1.ListGroupsResponse{}
+	if err := g.client.attempt(ctx, target, meridianv1.GroupService_ListGroups_FullMethodName, request, response, nil); err != nil {
 		return nil, err
 	}
-	for _, group := range answer.GetGroups() {
+	for _, group := range response.GetGroups() {
 		if group.GetGroup() == g.group && !group.GetIsQueue() {
 			return group, nil
 		}

@@ -30,17 +30,17 @@ func (r *groupRegion) GetTopology(context.Context, *meridianv1.GetTopologyReques
 }
 
 func (r *groupRegion) ListGroups(_ context.Context, request *meridianv1.ListGroupsRequest) (*meridianv1.ListGroupsResponse, error) {
-	answer := &meridianv1.ListGroupsResponse{}
+	response := &meridianv1.ListGroupsResponse{}
 	isVisible := r.region == "us" || request.GetRegion() == "us" || r.scope == meridianv1.GroupScope_GROUP_SCOPE_GLOBAL
 	if isVisible && r.scope != meridianv1.GroupScope_GROUP_SCOPE_UNSPECIFIED {
-		answer.Groups = []*meridianv1.GroupSummary{{Group: "billing", Scope: r.scope}}
+		response.Groups = []*meridianv1.GroupSummary{{Group: "billing", Scope: r.scope}}
 	}
-	return answer, nil
+	return response, nil
 }
 
 func (r *groupRegion) intercept(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	if r.isDown.Load() {
-		return nil, refused(ReasonNotReady, codes.Unavailable)
+		return nil, statusError(ReasonNotReady, codes.Unavailable)
 	}
 	if info.FullMethod == meridianv1.GroupService_Heartbeat_FullMethodName || info.FullMethod == meridianv1.GroupService_Commit_FullMethodName {
 		r.calls.Add(1)
@@ -49,13 +49,13 @@ func (r *groupRegion) intercept(ctx context.Context, request any, info *grpc.Una
 }
 
 // inTwoRegions runs a test on a fake clock. Both regions have the event "old". An unspecified scope means that no group exists yet.
-func inTwoRegions(t *testing.T, scope meridianv1.GroupScope, run func(t *testing.T, us, eu *groupRegion, connect func() *Client)) {
+func withTwoRegions(t *testing.T, scope meridianv1.GroupScope, run func(t *testing.T, us, eu *groupRegion, connect func() *Client)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		regions := map[string]*groupRegion{}
 		for address, name := range map[string]string{"127.0.0.1:1": "us", "127.0.0.1:2": "eu"} {
 			region := &groupRegion{scope: scope, listener: bufconn.Listen(1 << 20), fakeGroup: &fakeGroup{
-				fakeNode: newCalmNode(1, name), changed: make(chan struct{}), stream: 1, members: map[string]*fakeMember{},
+				fakeNode: newReliableNode(1, name), changed: make(chan struct{}), stream: 1, members: map[string]*fakeMember{},
 				events: [][]string{{"old"}}, committed: make([]uint64, 1), owners: make([]fakeOwner, 1),
 			}}
 			server := grpc.NewServer(grpc.UnaryInterceptor(region.intercept))
@@ -89,22 +89,22 @@ func (r *groupRegion) expectNoCalls(t *testing.T) {
 }
 
 func TestGroupRegionMemberOfRegionalGroupStays(t *testing.T) {
-	inTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_REGION, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
-		member := works(t, connect(), GroupOptions{}, nil)
-		passTime(6 * time.Second)
+	withTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_REGION, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
+		member := startGroupWorker(t, connect(), GroupOptions{}, nil)
+		advanceTime(6 * time.Second)
 		member.expect(t, []string{"assigned[0]"}, "old")
 
 		us.isDown.Store(true)
 		// This event makes a commit due during the outage.
 		us.add(0, "during")
 		eu.add(0, "during")
-		passTime(time.Minute)
+		advanceTime(time.Minute)
 		member.expect(t, []string{"lost[0]"}, "during")
 
 		us.isDown.Store(false)
-		passTime(30 * time.Second)
+		advanceTime(30 * time.Second)
 		member.expect(t, []string{"assigned[0]"}, "during?")
-		member.ends(t)
+		member.shutDown(t)
 		if !us.isCommitted(2) {
 			t.Error("the member did not commit in its own region")
 		}
@@ -113,46 +113,46 @@ func TestGroupRegionMemberOfRegionalGroupStays(t *testing.T) {
 }
 
 func TestGroupRegionRestartedMemberWaitsForItsRegion(t *testing.T) {
-	inTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_REGION, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
-		us.has(func() { us.committed[0] = 1 })
+	withTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_REGION, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
+		us.update(func() { us.committed[0] = 1 })
 		us.isDown.Store(true)
-		member := works(t, connect(), GroupOptions{}, nil)
-		passTime(time.Minute)
+		member := startGroupWorker(t, connect(), GroupOptions{}, nil)
+		advanceTime(time.Minute)
 		member.expect(t, nil)
 
 		us.isDown.Store(false)
-		passTime(30 * time.Second)
+		advanceTime(30 * time.Second)
 		member.expect(t, []string{"assigned[0]"})
-		member.ends(t)
+		member.shutDown(t)
 		eu.expectNoCalls(t)
 	})
 }
 
 func TestGroupRegionNewGroupStartsInFirstReachableRegion(t *testing.T) {
-	inTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_UNSPECIFIED, func(t *testing.T, us, _ *groupRegion, connect func() *Client) {
+	withTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_UNSPECIFIED, func(t *testing.T, us, _ *groupRegion, connect func() *Client) {
 		us.isDown.Store(true)
-		member := works(t, connect(), GroupOptions{}, nil)
-		passTime(10 * time.Second)
+		member := startGroupWorker(t, connect(), GroupOptions{}, nil)
+		advanceTime(10 * time.Second)
 		member.expect(t, []string{"assigned[0]"}, "old")
-		member.ends(t)
+		member.shutDown(t)
 	})
 }
 
 func TestGroupRegionMemberOfGlobalGroupFailsOver(t *testing.T) {
 	for _, scope := range []GroupScope{GroupScopeDefault, GroupScopeGlobal} {
-		inTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_GLOBAL, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
-			member := works(t, connect(), GroupOptions{Scope: scope}, nil)
-			passTime(6 * time.Second)
+		withTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_GLOBAL, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
+			member := startGroupWorker(t, connect(), GroupOptions{Scope: scope}, nil)
+			advanceTime(6 * time.Second)
 			member.expect(t, []string{"assigned[0]"}, "old")
 
 			// A takeover assigns the partition with a new epoch, at the mirrored offset.
-			eu.has(func() { eu.committed[0], eu.owners[0].epoch = 1, 10 })
+			eu.update(func() { eu.committed[0], eu.owners[0].epoch = 1, 10 })
 			us.isDown.Store(true)
-			passTime(30 * time.Second)
+			advanceTime(30 * time.Second)
 			eu.add(0, "new")
-			passTime(30 * time.Second)
+			advanceTime(30 * time.Second)
 			member.expect(t, []string{"assigned[0]", "lost[0]"}, "new")
-			member.ends(t)
+			member.shutDown(t)
 			if !eu.isCommitted(2) {
 				t.Error("the member did not commit in the new region")
 			}

@@ -1,3 +1,5 @@
+// Tests the client against a running cluster, which TestMain starts.
+
 package meridian_test
 
 import (
@@ -23,16 +25,16 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-func limited(t *testing.T) context.Context {
+func testContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Second)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// The node that serves both dies on the way: every event is stored once, read once, and each key's in order.
-func TestLiveNodeDies(t *testing.T) {
+// The node that serves the publisher and the consumer is killed. Every event is stored once and read once, in order for each key.
+func TestLiveSurvivesNodeCrash(t *testing.T) {
 	const count, keys = 20_000, 17
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(ctx)
 	defer client.Close()
 	create(ctx, client, "survivors")
@@ -50,8 +52,8 @@ func TestLiveNodeDies(t *testing.T) {
 				return
 			}
 			if n == count/4 {
-				// The first one that the file names is the one in use.
-				if err := syscall.Kill(world.Regions[0].Nodes[0].PID, syscall.SIGKILL); err != nil {
+				// The client uses the first node in the cluster file.
+				if err := syscall.Kill(devCluster.Regions[0].Nodes[0].PID, syscall.SIGKILL); err != nil {
 					sent <- err
 					return
 				}
@@ -88,7 +90,7 @@ func TestLiveNodeDies(t *testing.T) {
 	if err := <-sent; err != nil {
 		t.Fatal(err)
 	}
-	// Nothing is there twice.
+	// No duplicates follow the last event.
 	again, err := client.NewConsumer("survivors", meridian.ConsumerOptions{From: meridian.FromCursor(consumer.Cursor()), UntilCaughtUp: true})
 	if err != nil {
 		t.Fatal(err)
@@ -98,7 +100,7 @@ func TestLiveNodeDies(t *testing.T) {
 	}
 }
 
-// The functions of the guides to groups and queues compile as they stand there.
+// The Go snippets in the guides to groups and queues compile unchanged.
 func TestGuidesCompile(t *testing.T) {
 	for guide, imports := range map[string]string{"groups": `"errors"`, "queues": ""} {
 		page, err := os.ReadFile("../../../docs/develop/" + guide + ".md")
@@ -110,23 +112,23 @@ func TestGuidesCompile(t *testing.T) {
 		if !isWhole {
 			t.Fatalf("%s.md has no Go in it", guide)
 		}
-		folder, err := os.MkdirTemp("internal", guide)
+		dir, err := os.MkdirTemp("internal", guide)
 		if err != nil {
 			t.Fatal(err)
 		}
-		source := filepath.Join(folder, "guide.go")
+		source := filepath.Join(dir, "guide.go")
 		head := fmt.Sprintf("package guide\nimport (\n\"context\"\n\"fmt\"\n%s\nmeridian %q\n)\n", imports, reflect.TypeFor[meridian.Settings]().PkgPath())
 		if err := os.WriteFile(source, []byte(head+function), 0o600); err != nil {
 			t.Error(err)
-		} else if said, err := exec.Command("go", "build", source).CombinedOutput(); err != nil {
-			t.Errorf("%s.md: %v: %s", guide, err, said)
+		} else if output, err := exec.Command("go", "build", source).CombinedOutput(); err != nil {
+			t.Errorf("%s.md: %v: %s", guide, err, output)
 		}
-		os.RemoveAll(folder)
+		os.RemoveAll(dir)
 	}
 }
 
-// The manual's service is told to end: every event that it sent is stored, once.
-func TestLiveManual(t *testing.T) {
+// The example service in docs/develop/go.md receives SIGTERM. Every event that it sent is stored once.
+func TestLiveDocumentedServiceShutsDownCleanly(t *testing.T) {
 	manual, err := os.ReadFile("../../../docs/develop/go.md")
 	if err != nil {
 		t.Fatal(err)
@@ -136,27 +138,27 @@ func TestLiveManual(t *testing.T) {
 	if !isWhole {
 		t.Fatal("the manual has no whole program")
 	}
-	// Within the module, whose packages it imports.
-	folder, err := os.MkdirTemp("internal", "manual")
+	// Build inside this module, so that the program can import its packages.
+	dir, err := os.MkdirTemp("internal", "manual")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer os.RemoveAll(folder)
-	source, built := filepath.Join(folder, "main.go"), filepath.Join(t.TempDir(), "service")
+	defer os.RemoveAll(dir)
+	source, built := filepath.Join(dir, "main.go"), filepath.Join(t.TempDir(), "service")
 	if err := os.WriteFile(source, []byte("package main\n"+program), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if said, err := exec.Command("go", "build", "-o", built, source).CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, said)
+	if output, err := exec.Command("go", "build", "-o", built, source).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, output)
 	}
 
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(ctx)
 	defer client.Close()
 	create(ctx, client, "payments")
 	service := exec.CommandContext(ctx, built)
-	var said strings.Builder
-	service.Stderr = &said
+	var output strings.Builder
+	service.Stderr = &output
 	if err := service.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -174,8 +176,8 @@ func TestLiveManual(t *testing.T) {
 		}
 	}
 	_ = service.Process.Signal(syscall.SIGTERM)
-	if err := service.Wait(); err != nil || said.Len() > 0 {
-		t.Fatalf("%v: %s", err, &said)
+	if err := service.Wait(); err != nil || output.Len() > 0 {
+		t.Fatalf("%v: %s", err, &output)
 	}
 	if err := meridian.AwaitReadable(ctx, client, "payments"); err != nil {
 		t.Fatal(err)
@@ -197,9 +199,9 @@ func TestLiveManual(t *testing.T) {
 	}
 }
 
-// A cursor of another stream is called that, whichever of the two is older.
+// A cursor of another stream fails with ReasonBadCursor, whichever stream is older.
 func TestLiveForeignCursor(t *testing.T) {
-	ctx := limited(t)
+	ctx := testContext(t)
 	client := connect(ctx)
 	defer client.Close()
 	cursors := map[string]meridian.Cursor{}
@@ -245,12 +247,12 @@ func TestLiveForeignCursor(t *testing.T) {
 	}
 }
 
-func TestLiveStrangers(t *testing.T) {
-	ctx := limited(t)
-	folder := filepath.Dir(os.Getenv("MERIDIAN_CLUSTER"))
-	endpoint := world.Regions[0].Nodes[0].Endpoint
-	ca := filepath.Join(folder, "pki", "ca.crt")
-	for name, stranger := range map[string]struct {
+func TestLiveRejectsBadCredentials(t *testing.T) {
+	ctx := testContext(t)
+	dir := filepath.Dir(os.Getenv("MERIDIAN_CLUSTER"))
+	endpoint := devCluster.Regions[0].Nodes[0].Endpoint
+	ca := filepath.Join(dir, "pki", "ca.crt")
+	for name, row := range map[string]struct {
 		settings meridian.Settings
 		reason   string
 		advice   string
@@ -261,27 +263,27 @@ func TestLiveStrangers(t *testing.T) {
 		"wrong key": {meridian.Settings{Endpoints: []string{endpoint}, CAFile: ca, APIKey: "mk_0123456789abcdef_" + strings.Repeat("0", 64)}, meridian.ReasonUnauthenticated, "API key"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			client, err := meridian.Connect(ctx, stranger.settings)
+			client, err := meridian.Connect(ctx, row.settings)
 			if err == nil {
 				client.Close()
-				t.Fatal("it was let in")
+				t.Fatal("Connect succeeded, want an error")
 			}
-			refused, ok := err.(*meridian.Error)
-			if !ok || refused.Reason != stranger.reason || !strings.Contains(refused.Advice, stranger.advice) {
-				t.Fatalf("%v; %+v", err, refused)
+			clientErr, ok := err.(*meridian.Error)
+			if !ok || clientErr.Reason != row.reason || !strings.Contains(clientErr.Advice, row.advice) {
+				t.Fatalf("%v; %+v", err, clientErr)
 			}
 		})
 	}
-	client, err := meridian.Connect(ctx, meridian.Settings{Endpoints: []string{endpoint}, CAFile: ca, APIKeyFile: filepath.Join(folder, "owner.key")})
+	client, err := meridian.Connect(ctx, meridian.Settings{Endpoints: []string{endpoint}, CAFile: ca, APIKeyFile: filepath.Join(dir, "owner.key")})
 	if err != nil {
 		t.Fatal(err)
 	}
 	client.Close()
 }
 
-// What is older than the start is left out, and a start at the end gives what comes.
-func TestLiveStarts(t *testing.T) {
-	ctx := limited(t)
+// FromTime skips older events, and FromEnd skips all stored events.
+func TestLiveStartPositions(t *testing.T) {
+	ctx := testContext(t)
 	client := connect(ctx)
 	defer client.Close()
 	create(ctx, client, "starts")
@@ -326,18 +328,18 @@ func TestLiveStarts(t *testing.T) {
 	}
 }
 
-// losing is a client that loses the first answers to CreateApiKey, and counts its tries.
-func losing(t *testing.T, answers int32, options ...meridian.Option) (*meridian.Client, *atomic.Int32) {
+// newLossyClient returns a client that drops the first responses to CreateApiKey, and a counter of its attempts.
+func newLossyClient(t *testing.T, responses int32, options ...meridian.Option) (*meridian.Client, *atomic.Int32) {
 	t.Helper()
 	var tries atomic.Int32
-	loses := func(ctx context.Context, method string, request, answer any, to *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
-		err := invoke(ctx, method, request, answer, to, options...)
-		if method == meridianv1.AccessService_CreateApiKey_FullMethodName && tries.Add(1) <= answers && err == nil {
+	dropResponse := func(ctx context.Context, method string, request, response any, to *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		err := invoke(ctx, method, request, response, to, options...)
+		if method == meridianv1.AccessService_CreateApiKey_FullMethodName && tries.Add(1) <= responses && err == nil {
 			return status.Error(codes.Unavailable, "the connection broke")
 		}
 		return err
 	}
-	client, err := meridian.Connect(t.Context(), meridian.Settings{}, append(options, meridian.WithDialOptions(grpc.WithChainUnaryInterceptor(loses)))...)
+	client, err := meridian.Connect(t.Context(), meridian.Settings{}, append(options, meridian.WithDialOptions(grpc.WithChainUnaryInterceptor(dropResponse)))...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -359,25 +361,25 @@ func keysOf(ctx context.Context, t *testing.T, client *meridian.Client, principa
 	return ids
 }
 
-// The keys that lost tries made are revoked, and the one that the caller has is valid.
-func TestLiveLostKey(t *testing.T) {
+// Keys created by attempts whose response was lost are revoked. The returned key stays valid.
+func TestLiveRevokesKeysOfLostResponses(t *testing.T) {
 	const principal = "user:lost@example.com"
-	ctx := limited(t)
-	client, tries := losing(t, 2)
-	made, err := meridianv1.NewAccessServiceClient(client).CreateApiKey(ctx, &meridianv1.CreateApiKeyRequest{Principal: principal})
+	ctx := testContext(t)
+	client, tries := newLossyClient(t, 2)
+	created, err := meridianv1.NewAccessServiceClient(client).CreateApiKey(ctx, &meridianv1.CreateApiKeyRequest{Principal: principal})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if left := keysOf(ctx, t, client, principal); tries.Load() != 3 || len(left) != 1 || left[0] != made.GetKey().GetId() {
-		t.Errorf("after %d tries there are %v, and the caller has %s", tries.Load(), left, made.GetKey().GetId())
+	if left := keysOf(ctx, t, client, principal); tries.Load() != 3 || len(left) != 1 || left[0] != created.GetKey().GetId() {
+		t.Errorf("after %d tries there are %v, and the caller has %s", tries.Load(), left, created.GetKey().GetId())
 	}
 }
 
-// Who gives up is told that there may be a key; it goes all the same.
-func TestLiveLostKeyOfNobody(t *testing.T) {
+// If the call fails, the error warns that a key may exist, and the key is revoked in the background.
+func TestLiveRevokesKeysAfterFailedCall(t *testing.T) {
 	const principal = "user:nobody@example.com"
-	ctx := limited(t)
-	client, _ := losing(t, math.MaxInt32, meridian.WithRetry(time.Second))
+	ctx := testContext(t)
+	client, _ := newLossyClient(t, math.MaxInt32, meridian.WithRetry(time.Second))
 	_, err := meridianv1.NewAccessServiceClient(client).CreateApiKey(ctx, &meridianv1.CreateApiKeyRequest{Principal: principal})
 	var failed *meridian.Error
 	if !errors.As(err, &failed) || !strings.Contains(failed.Advice, "meridian api-key list") {

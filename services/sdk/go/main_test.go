@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// world is what `meridian dev` made: a secure region of three nodes, each a process of its own.
-var world struct {
+// devCluster describes the cluster that `meridian dev` started: one secure region of three nodes, each in its own process.
+var devCluster struct {
 	Regions []struct {
 		Nodes []struct {
 			Endpoint string `json:"endpoint"`
@@ -22,7 +22,7 @@ var world struct {
 	} `json:"regions"`
 }
 
-// TestMain runs examples and live tests against a world of their own, where MERIDIAN_BIN names the command.
+// TestMain starts a cluster for the examples and live tests if MERIDIAN_BIN is set, and skips them otherwise.
 func TestMain(m *testing.M) {
 	flag.Parse()
 	command := os.Getenv("MERIDIAN_BIN")
@@ -33,23 +33,23 @@ func TestMain(m *testing.M) {
 		}
 		os.Exit(m.Run())
 	}
-	folder, err := os.MkdirTemp("", "meridian-go")
+	dir, err := os.MkdirTemp("", "meridian-go")
 	if err != nil {
 		panic(err)
 	}
-	end, err := begin(command, filepath.Join(folder, "world"))
+	stop, err := startCluster(command, filepath.Join(dir, "world"))
 	status := 1
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 	} else {
 		status = m.Run()
 	}
-	end()
-	_ = os.RemoveAll(folder)
+	stop()
+	_ = os.RemoveAll(dir)
 	os.Exit(status)
 }
 
-func begin(command, data string) (func(), error) {
+func startCluster(command, data string) (func(), error) {
 	nodes := os.Getenv("MERIDIAN_NODES")
 	if nodes == "" {
 		nodes = "3"
@@ -69,31 +69,31 @@ func begin(command, data string) (func(), error) {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- dev.Wait() }()
-	end := func() {
+	stop := func() {
 		_ = dev.Process.Signal(os.Interrupt)
 		<-ended
 	}
 	for isUp := false; !isUp; {
 		select {
 		case <-ended:
-			said, _ := os.ReadFile(data + ".log")
-			return func() {}, fmt.Errorf("no world came up:\n%s", said)
+			output, _ := os.ReadFile(data + ".log")
+			return func() {}, fmt.Errorf("the cluster failed to start:\n%s", output)
 		case <-time.After(100 * time.Millisecond):
-			said, _ := os.ReadFile(data + ".log")
-			isUp = strings.Contains(string(said), "\ncluster: ")
+			output, _ := os.ReadFile(data + ".log")
+			isUp = strings.Contains(string(output), "\ncluster: ")
 		}
 	}
 	file := filepath.Join(data, "cluster.json")
 	text, err := os.ReadFile(file)
 	if err != nil {
-		return end, err
+		return stop, err
 	}
-	if err := json.Unmarshal(text, &world); err != nil {
-		return end, err
+	if err := json.Unmarshal(text, &devCluster); err != nil {
+		return stop, err
 	}
-	// All that follows means this world.
+	// Point all tests at this cluster.
 	for _, name := range []string{"MERIDIAN_ENDPOINT", "MERIDIAN_CONTEXT", "MERIDIAN_API_KEY", "MERIDIAN_API_KEY_FILE"} {
 		_ = os.Unsetenv(name)
 	}
-	return end, os.Setenv("MERIDIAN_CLUSTER", file)
+	return stop, os.Setenv("MERIDIAN_CLUSTER", file)
 }

@@ -1,3 +1,5 @@
+// Selects the node for each call, and backs off from nodes that fail.
+
 package meridian
 
 import (
@@ -13,197 +15,198 @@ import (
 )
 
 const (
-	// How long a node that failed is avoided while another can be asked: first, and after many times in a row.
-	avoidFirst = 250 * time.Millisecond
-	avoidMost  = 4 * time.Second
-	// The first wait between tries, and the longest.
-	waitFirst = 50 * time.Millisecond
-	waitMost  = 2 * time.Second
+	// Initial and maximum time for which a failed node is skipped while another is available.
+	minNodeBackoff = 250 * time.Millisecond
+	maxNodeBackoff = 4 * time.Second
+	// Initial and maximum delay between retries.
+	minRetryBackoff = 50 * time.Millisecond
+	maxRetryBackoff = 2 * time.Second
 )
 
-// node is one that is known. Its fields are guarded by those who list it.
+// node is a configured or discovered node. nodes.mu guards its fields.
 type node struct {
-	place
-	// As the settings say, or else the node itself. Empty: nobody has said it yet.
+	endpoint
+	// Region from the settings or from the node itself. Empty if not known yet.
 	region string
-	// For single calls; streams have connections of their own, so that none waits behind another.
+	// Shared by unary calls. Publishers and consumers have their own connections, to avoid head-of-line blocking.
 	connection *grpc.ClientConn
-	// As it says; 0: it was not asked.
+	// Node ID, or 0 if not known yet.
 	id uint32
-	// Its region named it, not the caller.
-	learned    bool
-	avoidUntil time.Time
-	failures   int
-	// Why it does not take this client in, or the other way round: waiting does not change that, but somebody can.
-	barred *Error
+	// True if the node was discovered rather than configured.
+	isDiscovered bool
+	backoffUntil time.Time
+	failures     int
+	// Set if the last failure was a TLS or protocol mismatch, which needs an operator rather than a retry.
+	trustErr *Error
 }
 
-// nodes are all that are known, by region, and which of them is asked.
+// nodes tracks the health of all known nodes and selects one for each call.
 type nodes struct {
 	mu      sync.Mutex
 	all     []*node
 	current *node
-	// Whether any has ever answered.
-	haveWorked bool
-	// The regions that have said which nodes they have.
-	told map[string]bool
+	// True once any node has responded.
+	hasConnected bool
+	// Regions whose nodes have been discovered.
+	discoveredRegions map[string]bool
 }
 
-func newNodes(places []place) *nodes {
-	list := &nodes{told: map[string]bool{}}
-	for _, place := range places {
-		list.all = append(list.all, &node{place: place, region: place.region})
+func newNodes(endpoints []endpoint) *nodes {
+	list := &nodes{discoveredRegions: map[string]bool{}}
+	for _, endpoint := range endpoints {
+		list.all = append(list.all, &node{endpoint: endpoint, region: endpoint.region})
 	}
 	list.current = list.all[0]
 	return list
 }
 
-// use gives the node for what any can do. It stays the same for as long as it does not fail.
-func (n *nodes) use() *node {
+// pick returns a node in any region. It returns the same node until that node fails.
+func (n *nodes) pick() *node {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.current = n.choose(n.current, time.Now(), func(*node) bool { return true })
 	return n.current
 }
 
-// useIn gives one of a region, or where those fail one that has not said of which it is. An empty region is any.
-func (n *nodes) useIn(region string) *node {
+// pickInRegion returns a node of the region or, if those are failing, a node whose region is unknown. An empty region matches any node.
+func (n *nodes) pickInRegion(region string) *node {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	in := func(node *node) bool { return node.region == region }
+	inRegion := func(node *node) bool { return node.region == region }
 	from := n.current
-	if at := slices.IndexFunc(n.all, in); region != "" && !in(from) && at >= 0 {
-		from = n.all[at]
+	if index := slices.IndexFunc(n.all, inRegion); region != "" && !inRegion(from) && index >= 0 {
+		from = n.all[index]
 	}
-	return n.choose(from, time.Now(), func(node *node) bool { return region == "" || in(node) || !node.isPlaced() })
+	return n.choose(from, time.Now(), func(node *node) bool { return region == "" || inRegion(node) || !node.hasKnownRegion() })
 }
 
-// isPlaced says whether it is known of which region a node is, as far as that can be known.
-func (n *node) isPlaced() bool { return n.region != "" || n.id != 0 }
+// hasKnownRegion reports whether the node's region is configured or was reported, even as an empty name.
+func (n *node) hasKnownRegion() bool { return n.region != "" || n.id != 0 }
 
-// place notes what a node says of itself, and of others that were named.
-func (n *nodes) place(at *node, told *meridianv1.GetTopologyResponse) {
+// recordTopology records the ID and region of a node, and of the other known nodes that its response lists.
+func (n *nodes) recordTopology(target *node, topology *meridianv1.GetTopologyResponse) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	at.id = told.GetNode()
-	if at.region == "" {
-		at.region = told.GetRegion()
+	target.id = topology.GetNode()
+	if target.region == "" {
+		target.region = topology.GetRegion()
 	}
-	for _, row := range told.GetNodes() {
+	for _, row := range topology.GetNodes() {
 		for _, other := range n.all {
-			if !other.isPlaced() && other.address == addressOf(row) {
+			if !other.hasKnownRegion() && other.address == addressOf(row) {
 				other.id, other.region = row.GetId(), row.GetRegion()
 			}
 		}
 	}
 }
 
-// regionOf is empty where nobody has said it.
-func (n *nodes) regionOf(at *node) (region string, isPlaced bool) {
+// regionOf returns the node's region, and whether it is known.
+func (n *nodes) regionOf(target *node) (region string, hasKnownRegion bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return at.region, at.isPlaced()
+	return target.region, target.hasKnownRegion()
 }
 
-// beyond are all that are not known to be of a region, in the caller's order.
-func (n *nodes) beyond(region string) []*node {
+// outsideRegion returns the nodes that are not known to be in the region, in configured order.
+func (n *nodes) outsideRegion(region string) []*node {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(n.all), func(node *node) bool { return node.isPlaced() && node.region == region })
+	return slices.DeleteFunc(slices.Clone(n.all), func(node *node) bool { return node.hasKnownRegion() && node.region == region })
 }
 
-// choose gives the next node from one on that is worth asking: of its region first, and if all failed, the one whose turn comes first.
-func (n *nodes) choose(from *node, now time.Time, may func(*node) bool) *node {
-	at := max(slices.Index(n.all, from), 0)
-	ring := append(slices.Clone(n.all[at:]), n.all[:at]...)
-	ring = slices.DeleteFunc(ring, func(node *node) bool { return !may(node) })
-	for _, isNear := range []bool{true, false} {
+// choose returns the first eligible node, starting at from, that is not backed off, and prefers from's region. If all are backed off, it
+// returns the one whose backoff ends first.
+func (n *nodes) choose(from *node, now time.Time, isEligible func(*node) bool) *node {
+	index := max(slices.Index(n.all, from), 0)
+	ring := append(slices.Clone(n.all[index:]), n.all[:index]...)
+	ring = slices.DeleteFunc(ring, func(node *node) bool { return !isEligible(node) })
+	for _, sameRegion := range []bool{true, false} {
 		for _, node := range ring {
-			if (node.region == from.region) == isNear && !now.Before(node.avoidUntil) {
+			if (node.region == from.region) == sameRegion && !now.Before(node.backoffUntil) {
 				return node
 			}
 		}
 	}
-	return slices.MinFunc(ring, func(a, b *node) int { return a.avoidUntil.Compare(b.avoidUntil) })
+	return slices.MinFunc(ring, func(a, b *node) int { return a.backoffUntil.Compare(b.backoffUntil) })
 }
 
-// worked notes that a node answered. True: its region has not said yet which nodes it has.
-func (n *nodes) worked(at *node) bool {
+// recordSuccess clears a node's failures. It returns true if the nodes of its region have not been discovered yet.
+func (n *nodes) recordSuccess(target *node) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	at.avoidUntil, at.failures, at.barred = time.Time{}, 0, nil
-	n.haveWorked = true
-	return !n.told[at.region]
+	target.backoffUntil, target.failures, target.trustErr = time.Time{}, 0, nil
+	n.hasConnected = true
+	return !n.discoveredRegions[target.region]
 }
 
-// failed judges a node by what a call to it came to.
-func (n *nodes) failed(at *node, why *Error) {
+// recordFailure backs off from a node, or moves on to the next one, depending on the error.
+func (n *nodes) recordFailure(target *node, cause *Error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	now := time.Now()
-	if !why.isOwn() && why.Reason != ReasonNotReady {
-		// It is there, and cannot do this one thing just now: another is asked next.
-		if n.current == at {
-			n.current = n.choose(at, now, func(other *node) bool { return other != at || len(n.all) == 1 })
+	if !cause.isLocal() && cause.Reason != ReasonNotReady {
+		// The node is up but cannot serve this request now, so try another node next.
+		if n.current == target {
+			n.current = n.choose(target, now, func(other *node) bool { return other != target || len(n.all) == 1 })
 		} else {
-			at.avoidUntil = now.Add(avoidFirst)
+			target.backoffUntil = now.Add(minNodeBackoff)
 		}
 		return
 	}
-	at.avoidUntil = now.Add(step(avoidFirst, avoidMost, at.failures))
-	at.failures++
-	at.barred = nil
-	if why.Reason == ReasonUntrusted {
-		at.barred = why
+	target.backoffUntil = now.Add(exponentialDelay(minNodeBackoff, maxNodeBackoff, target.failures))
+	target.failures++
+	target.trustErr = nil
+	if cause.Reason == ReasonUntrusted {
+		target.trustErr = cause
 	}
 }
 
-// shutOut is why no node takes this client in. Once any has, what is wrong may pass, as while certificates are replaced.
-func (n *nodes) shutOut() *Error {
+// trustError returns an error if every node has a TLS or protocol mismatch. Once any node has responded it returns nil, because the
+// mismatch may be temporary, as during a certificate rotation.
+func (n *nodes) trustError() *Error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.haveWorked || slices.ContainsFunc(n.all, func(node *node) bool { return node.barred == nil }) {
+	if n.hasConnected || slices.ContainsFunc(n.all, func(node *node) bool { return node.trustErr == nil }) {
 		return nil
 	}
-	return n.all[0].barred
+	return n.all[0].trustErr
 }
 
-// areAvoided says whether a try makes sense only after a while.
-func (n *nodes) areAvoided() bool {
+// allBackedOff reports whether every node has failed recently, so that a retry should wait.
+func (n *nodes) allBackedOff() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	now := time.Now()
-	return !slices.ContainsFunc(n.all, func(node *node) bool { return !now.Before(node.avoidUntil) })
+	return !slices.ContainsFunc(n.all, func(node *node) bool { return !now.Before(node.backoffUntil) })
 }
 
 func (n *nodes) String() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	var given []string
+	var names []string
 	for _, node := range n.all {
-		if node.learned {
+		if node.isDiscovered {
 			continue
 		}
-		name := node.place.String()
+		name := node.endpoint.String()
 		if node.region != "" {
 			name += " (" + node.region + ")"
 		}
-		given = append(given, name)
+		names = append(names, name)
 	}
-	return strings.Join(given, ", ")
+	return strings.Join(names, ", ")
 }
 
-// step is first · 2^tries, at most most.
-func step(first, most time.Duration, tries int) time.Duration {
-	return min(first<<min(tries, 20), most)
+// exponentialDelay returns first · 2^tries, capped at limit.
+func exponentialDelay(first, limit time.Duration, tries int) time.Duration {
+	return min(first<<min(tries, 20), limit)
 }
 
-// backoff gives the waits between tries: each between half and the whole of a step that doubles, so that clients which failed
-// together do not come back together.
+// backoff is an exponential backoff with jitter: each delay is 50 to 100 % of a doubling step, so that clients do not retry in lockstep.
 type backoff struct{ tries int }
 
 func (b *backoff) next() time.Duration {
-	whole := step(waitFirst, waitMost, b.tries)
+	delay := exponentialDelay(minRetryBackoff, maxRetryBackoff, b.tries)
 	b.tries++
-	return whole/2 + rand.N(whole/2+1)
+	return delay/2 + rand.N(delay/2+1)
 }

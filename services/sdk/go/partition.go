@@ -8,7 +8,7 @@ func PartitionForKey(key []byte, partitions uint32) uint32 {
 	return (murmur2(key) & 0x7fff_ffff) % partitions
 }
 
-// murmur2 has Kafka's seed.
+// murmur2 computes MurmurHash2 with Kafka's seed.
 func murmur2(key []byte) uint32 {
 	const m = 0x5bd1_e995
 	hash := uint32(0x9747_b28c) ^ uint32(len(key))

@@ -8,50 +8,50 @@ import (
 	grpccredentials "google.golang.org/grpc/credentials"
 )
 
-// plain is no encryption, and notices a port that wants it: gRPC does not tell what such a port says.
-type plain struct {
+// plaintextCredentials connects without encryption and detects ports that require TLS, which gRPC does not report.
+type plaintextCredentials struct {
 	grpccredentials.TransportCredentials
-	// Is told with each connection.
-	hears func(isTLS bool)
+	// Called once for each connection.
+	onDetect func(isTLS bool)
 }
 
-func (p plain) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, grpccredentials.AuthInfo, error) {
+func (p plaintextCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, grpccredentials.AuthInfo, error) {
 	conn, info, err := p.TransportCredentials.ClientHandshake(ctx, authority, conn)
-	return &firstWords{Conn: conn, hears: p.hears}, info, err
+	return &sniffingConn{Conn: conn, onDetect: p.onDetect}, info, err
 }
 
-func (p plain) Clone() grpccredentials.TransportCredentials {
-	return plain{p.TransportCredentials.Clone(), p.hears}
+func (p plaintextCredentials) Clone() grpccredentials.TransportCredentials {
+	return plaintextCredentials{p.TransportCredentials.Clone(), p.onDetect}
 }
 
-var errSpeaksTLS = &Error{
+var errTLSRequired = &Error{
 	Reason:  ReasonUntrusted,
 	Message: "the port requires TLS, but the client connected in plaintext",
 	Advice:  "Use https:// in the endpoint.",
 	Code:    codes.Unavailable,
 }
 
-type firstWords struct {
+type sniffingConn struct {
 	net.Conn
-	hears    func(isTLS bool)
-	areHeard bool
+	onDetect   func(isTLS bool)
+	hasSniffed bool
 }
 
-func (f *firstWords) Read(into []byte) (int, error) {
+func (f *sniffingConn) Read(into []byte) (int, error) {
 	count, err := f.Conn.Read(into)
-	if f.areHeard || count < 2 {
+	if f.hasSniffed || count < 2 {
 		return count, err
 	}
-	f.areHeard = true
+	f.hasSniffed = true
 	isTLS := wantsTLS(into[:count])
-	f.hears(isTLS)
+	f.onDetect(isTLS)
 	if isTLS {
-		return 0, errSpeaksTLS
+		return 0, errTLSRequired
 	}
 	return count, err
 }
 
-// wantsTLS knows an alert of TLS, and what a node says: behind empty settings the GOAWAY of HTTP/2 for inadequate security.
+// wantsTLS recognises a TLS alert, and a node's reply to plaintext: an empty HTTP/2 SETTINGS frame, then GOAWAY with INADEQUATE_SECURITY.
 func wantsTLS(first []byte) bool {
 	const goAway, inadequateSecurity = 7, 12
 	isAlert := first[0] == 21 && first[1] == 3

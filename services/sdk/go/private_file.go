@@ -21,7 +21,7 @@ func isExposed(path string, info fs.FileInfo) bool {
 	return mode&0o022 != 0 || !inKubernetesVolume(path)
 }
 
-// inKubernetesVolume recognises the kubelet's layout: the files are in a folder ..TIMESTAMP, beside a link ..data.
+// inKubernetesVolume recognises the kubelet's layout: the files are in a directory ..TIMESTAMP, beside a link ..data.
 func inKubernetesVolume(path string) bool {
 	path, err := filepath.Abs(path)
 	if err == nil {
@@ -30,9 +30,9 @@ func inKubernetesVolume(path string) bool {
 	if err != nil {
 		return false
 	}
-	for folder := filepath.Dir(path); folder != filepath.Dir(folder); folder = filepath.Dir(folder) {
-		if strings.HasPrefix(filepath.Base(folder), "..") {
-			if _, err := os.Readlink(filepath.Join(filepath.Dir(folder), "..data")); err == nil {
+	for dir := filepath.Dir(path); dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
+		if strings.HasPrefix(filepath.Base(dir), "..") {
+			if _, err := os.Readlink(filepath.Join(filepath.Dir(dir), "..data")); err == nil {
 				return true
 			}
 		}

@@ -1,3 +1,5 @@
+// Implements the idempotent publisher: its API, partitioning and response handling.
+
 package meridian
 
 import (
@@ -15,20 +17,20 @@ import (
 )
 
 const (
-	defaultBatch    = 256 << 10
-	mostBatch       = 6 << 20
-	defaultMemory   = 32 << 20
-	leastMemory     = 4 << 20
-	defaultProgress = 120 * time.Second
-	// What an event costs besides its bytes.
+	defaultBatchBytes      = 256 << 10
+	maxBatchOptionBytes    = 6 << 20
+	defaultMemoryBytes     = 32 << 20
+	minMemoryBytes         = 4 << 20
+	defaultProgressTimeout = 120 * time.Second
+	// Bytes charged against the memory limit for each event, in addition to its size.
 	eventOverhead = 64
-	// A partition that was idle for so long starts a new session, well before a server forgets the old one.
-	sessionIdle    = 30 * time.Minute
-	mostPartitions = 1024
-	// A connection on which nothing is answered for longer is replaced.
-	mostRegionsWait = 30 * time.Second
-	// A stream that is not there any more may be created again in a moment: for so long that is waited for.
-	publishGone = 5 * time.Second
+	// A partition that was idle for this long starts a new session, well before the node expires the old one.
+	sessionIdleTimeout = 30 * time.Minute
+	maxPartitions      = 1024
+	// Upper limit of RegionsWithin. A connection that has no response for longer is replaced.
+	maxRegionsWait = 30 * time.Second
+	// Time that a publisher waits for a deleted stream to be recreated.
+	publisherRecreateTimeout = 5 * time.Second
 )
 
 // PublisherOptions configures a [Publisher]. The zero value uses the defaults.
@@ -64,43 +66,44 @@ type Publisher struct {
 	ctx     context.Context
 	stop    context.CancelFunc
 	ended   chan struct{}
-	// The largest event that the stream took when the publisher began.
-	largest int
-	// A region of which no node answers for so long is left for another one, where the settings name several.
-	patience time.Duration
-	// For so long at least a node is not believed that refuses a sequence.
-	doubtFor time.Duration
-	// Somebody has something for whoever sends.
-	news chan struct{}
+	// The stream's maximum event size when the publisher was created.
+	eventLimit int
+	// Time without a response from the region before the publisher fails over, if the settings name several regions.
+	failoverTimeout time.Duration
+	// Minimum time for which sequence errors are retried.
+	sequenceRetryPeriod time.Duration
+	// Wakes the sender goroutine.
+	wakeup chan struct{}
 
 	mu       sync.Mutex
 	streamID uint64
 	lanes    []*lane
-	// Among how many partitions a key's is chosen: those that are new belong to no key before the stream has changed.
-	chosenOf uint32
-	// Where events without a key go until the batch is closed, and where the search for the next batch begins.
+	// Partition count used to hash keys. New partitions are included only after repartitioning.
+	keyPartitions uint32
+	// sticky is the partition for keyless events until its batch closes. scan is the partition at which the search for a ready batch
+	// starts.
 	sticky, scan int
 	current      *session
 	attempts     map[uint64]attempt
 	requests     uint64
-	// Events without an outcome, and when the last acknowledgement came or the first of them was sent.
-	open     int64
+	// Number of events without an outcome, and the time of the last acknowledgement or of the first Send after being idle.
+	pending  int64
 	progress time.Time
-	// When the last answer came, or the first request after none was open was sent.
-	answered time.Time
-	// Nodes that cannot help, in a row.
-	unhelped  int
-	goneSince time.Time
-	trouble   error
-	grows     bool
-	turns     *turn
-	failed    error
-	failures  failures
-	isClosing bool
-	idle      chan struct{}
+	// Time of the last response, or of the first request after being idle.
+	lastResponseAt time.Time
+	// Number of consecutive retryable rejections from the current node.
+	retryableErrors    int
+	notFoundSince      time.Time
+	lastErr            error
+	isAddingPartitions bool
+	pendingSwitch      *logSwitch
+	failed             error
+	failures           failures
+	isClosing          bool
+	idle               chan struct{}
 }
 
-// attempt is a batch that was sent and has no answer.
+// attempt is an in-flight publish request.
 type attempt struct {
 	partition int
 	batch     *batch
@@ -109,21 +112,21 @@ type attempt struct {
 // NewPublisher looks up the stream and returns a publisher for it.
 func (c *Client) NewPublisher(ctx context.Context, stream string, options PublisherOptions) (*Publisher, error) {
 	if options.BatchBytes <= 0 {
-		options.BatchBytes = defaultBatch
+		options.BatchBytes = defaultBatchBytes
 	}
-	options.BatchBytes = min(options.BatchBytes, mostBatch)
+	options.BatchBytes = min(options.BatchBytes, maxBatchOptionBytes)
 	if options.MemoryBytes <= 0 {
-		options.MemoryBytes = defaultMemory
+		options.MemoryBytes = defaultMemoryBytes
 	}
-	options.MemoryBytes = max(options.MemoryBytes, leastMemory)
+	options.MemoryBytes = max(options.MemoryBytes, minMemoryBytes)
 	if options.ProgressTimeout <= 0 {
-		options.ProgressTimeout = defaultProgress
+		options.ProgressTimeout = defaultProgressTimeout
 	}
-	if options.RegionsWithin <= 0 || options.RegionsWithin > mostRegionsWait {
-		options.RegionsWithin = mostRegionsWait
+	if options.RegionsWithin <= 0 || options.RegionsWithin > maxRegionsWait {
+		options.RegionsWithin = maxRegionsWait
 	}
-	if _, isKnown := codecNumbers[options.Codec]; !isKnown {
-		return nil, badSettings("invalid PublisherOptions.Codec %d: use one of the Codec constants", options.Codec)
+	if _, isKnown := codecIDs[options.Codec]; !isKnown {
+		return nil, settingsError("invalid PublisherOptions.Codec %d: use one of the Codec constants", options.Codec)
 	}
 	name, err := c.Stream(ctx, stream)
 	if err != nil {
@@ -134,22 +137,22 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		return nil, err
 	}
 	partitions := row.GetStream().GetSettings().GetPartitions()
-	if partitions == 0 || partitions > mostPartitions {
+	if partitions == 0 || partitions > maxPartitions {
 		return nil, protocolError("stream %s has %d partitions", stream, partitions)
 	}
 	p := &Publisher{
-		client:   c,
-		stream:   name,
-		options:  options,
-		memory:   semaphore.NewWeighted(int64(options.MemoryBytes)),
-		ended:    make(chan struct{}),
-		news:     make(chan struct{}, 1),
-		largest:  eventBytesOf(row.GetStream().GetSettings().GetLabels()),
-		patience: regionPatience,
-		doubtFor: doubtFor,
-		streamID: row.GetStream().GetId(),
-		chosenOf: partitions,
-		attempts: map[uint64]attempt{},
+		client:              c,
+		stream:              name,
+		options:             options,
+		memory:              semaphore.NewWeighted(int64(options.MemoryBytes)),
+		ended:               make(chan struct{}),
+		wakeup:              make(chan struct{}, 1),
+		eventLimit:          eventSizeLimit(row.GetStream().GetSettings().GetLabels()),
+		failoverTimeout:     regionFailoverTimeout,
+		sequenceRetryPeriod: sequenceRetryPeriod,
+		streamID:            row.GetStream().GetId(),
+		keyPartitions:       partitions,
+		attempts:            map[uint64]attempt{},
 	}
 	p.addPartitions(partitions)
 	p.ctx, p.stop = context.WithCancel(c.ctx)
@@ -161,7 +164,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 // reached. Events sent by one goroutine keep their order within a partition. The caller may reuse the event's byte slices once Send
 // returns.
 func (p *Publisher) Send(ctx context.Context, event Event) (Delivery, error) {
-	if err := event.check(p.largest); err != nil {
+	if err := event.check(p.eventLimit); err != nil {
 		return Delivery{}, &PublishError{Err: err}
 	}
 	cost := costOf(&event)
@@ -169,14 +172,14 @@ func (p *Publisher) Send(ctx context.Context, event Event) (Delivery, error) {
 		return Delivery{}, &PublishError{Err: err}
 	}
 	p.mu.Lock()
-	delivery, isNews, err := p.push(time.Now(), &event, cost)
+	delivery, isNew, err := p.push(time.Now(), &event, cost)
 	p.mu.Unlock()
 	if err != nil {
 		p.memory.Release(cost)
 		return Delivery{}, &PublishError{Err: err}
 	}
-	if isNews {
-		p.tell()
+	if isNew {
+		p.wakeSender()
 	}
 	return delivery, nil
 }
@@ -194,21 +197,21 @@ func (p *Publisher) Publish(ctx context.Context, event Event) (Ack, error) {
 func (p *Publisher) Unacknowledged() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.open
+	return p.pending
 }
 
-// costOf a large event is less than it has: it must not wait for room that cannot be.
-func costOf(event *Event) int64 { return int64(min(event.bytes()+eventOverhead, leastMemory)) }
+// costOf returns the bytes charged for an event. It is capped, so that a large event never waits for more memory than the limit.
+func costOf(event *Event) int64 { return int64(min(event.bytes()+eventOverhead, minMemoryBytes)) }
 
-// tell wakes whoever sends.
-func (p *Publisher) tell() {
+// wakeSender wakes the sender goroutine without blocking.
+func (p *Publisher) wakeSender() {
 	select {
-	case p.news <- struct{}{}:
+	case p.wakeup <- struct{}{}:
 	default:
 	}
 }
 
-// push takes an event. The order of calls is the order in its partition.
+// push assigns an event to a partition and queues it. The order of calls is the order within the partition.
 func (p *Publisher) push(now time.Time, event *Event, cost int64) (Delivery, bool, error) {
 	if p.failed != nil {
 		return Delivery{}, false, p.failed
@@ -226,21 +229,21 @@ func (p *Publisher) push(now time.Time, event *Event, cost int64) (Delivery, boo
 		}
 		index = int(*event.Partition)
 	case event.Key != nil:
-		index = int(PartitionForKey(event.Key, p.chosenOf))
+		index = int(PartitionForKey(event.Key, p.keyPartitions))
 	case p.lanes[index].isFull(event, p.options.BatchBytes):
 		p.sticky = (index + 1) % len(p.lanes)
 		index = p.sticky
 	}
 	lane := p.lanes[index]
-	if !lane.hasWork() && now.Sub(lane.lastUsed) >= sessionIdle {
+	if !lane.hasWork() && now.Sub(lane.lastUsed) >= sessionIdleTimeout {
 		lane.session = nil
 	}
-	delivery, isNews := lane.push(event, event.Partition != nil, cost, p.options.BatchBytes)
-	if p.open == 0 {
+	delivery, isNew := lane.push(event, event.Partition != nil, cost, p.options.BatchBytes)
+	if p.pending == 0 {
 		p.progress = now
 	}
-	p.open++
-	return delivery, isNews, nil
+	p.pending++
+	return delivery, isNew, nil
 }
 
 func (p *Publisher) addPartitions(count uint32) {
@@ -249,7 +252,7 @@ func (p *Publisher) addPartitions(count uint32) {
 	}
 }
 
-// nextRequest gives the next batch to send, and the request for it without its bytes.
+// nextRequest returns the next batch to send and its request. The request's Batch is nil until the batch has been encoded.
 func (p *Publisher) nextRequest(now time.Time) (*meridianv1.PublishBatchesRequest, *batch, producer) {
 	for step := range p.lanes {
 		index := (p.scan + step) % len(p.lanes)
@@ -263,7 +266,7 @@ func (p *Publisher) nextRequest(now time.Time) (*meridianv1.PublishBatchesReques
 			p.sticky = p.scan
 		}
 		if len(p.attempts) == 0 {
-			p.answered = now
+			p.lastResponseAt = now
 		}
 		p.requests++
 		p.attempts[p.requests] = attempt{index, next}
@@ -277,44 +280,44 @@ func (p *Publisher) nextRequest(now time.Time) (*meridianv1.PublishBatchesReques
 			StreamId:   p.streamID,
 			Batch:      next.encoded,
 		}
-		if next.isByKey {
-			request.Partitions = p.chosenOf
+		if next.hasKeyedEvents {
+			request.Partitions = p.keyPartitions
 		}
 		return request, next, producer{lane.session.id, lane.session.epoch, next.sequence}
 	}
 	return nil, nil, producer{}
 }
 
-func (p *Publisher) wantsSession() bool {
-	return slices.ContainsFunc(p.lanes, func(lane *lane) bool { return lane.wantsSession(p.current) })
+func (p *Publisher) needsSession() bool {
+	return slices.ContainsFunc(p.lanes, func(lane *lane) bool { return lane.needsSession(p.current) })
 }
 
-// wakesAt is when there may be something to do though nothing else happens.
-func (p *Publisher) wakesAt(now time.Time) time.Time {
+// nextWakeup returns the time of the next retry or progress timeout.
+func (p *Publisher) nextWakeup(now time.Time) time.Time {
 	at := now.Add(time.Minute)
-	if p.open > 0 {
+	if p.pending > 0 {
 		at = p.progress.Add(p.options.ProgressTimeout)
 	}
 	for _, lane := range p.lanes {
-		if lane.isPaused && lane.awaited == 0 && lane.hasWork() && lane.pause.After(now) && lane.pause.Before(at) {
-			at = lane.pause
+		if lane.isPaused && lane.inFlight == 0 && lane.hasWork() && lane.resumeAt.After(now) && lane.resumeAt.Before(at) {
+			at = lane.resumeAt
 		}
 	}
 	return at
 }
 
-// onTime gives up what is open where nothing was acknowledged for too long. True: it did.
-func (p *Publisher) onTime(now time.Time) bool {
-	if p.open == 0 || p.failed != nil || now.Sub(p.progress) < p.options.ProgressTimeout {
+// checkProgress fails all pending events if ProgressTimeout has expired, and reports whether it did.
+func (p *Publisher) checkProgress(now time.Time) bool {
+	if p.pending == 0 || p.failed != nil || now.Sub(p.progress) < p.options.ProgressTimeout {
 		return false
 	}
 	last := ""
-	if p.trouble != nil {
-		last = p.trouble.Error()
+	if p.lastErr != nil {
+		last = p.lastErr.Error()
 	}
-	p.failOpen(now, &Error{
+	p.failPending(now, &Error{
 		Reason:  ReasonUnreachable,
-		Message: fmt.Sprintf("no acknowledgement for %.1f s with %d events pending (last error: %s)", now.Sub(p.progress).Seconds(), p.open, last),
+		Message: fmt.Sprintf("no acknowledgement for %.1f s with %d events pending (last error: %s)", now.Sub(p.progress).Seconds(), p.pending, last),
 		Advice:  "Check that a node is running at that address and is ready.",
 		Code:    codes.Unavailable,
 	})
@@ -326,32 +329,32 @@ func (p *Publisher) onDisconnected() {
 	for _, lane := range p.lanes {
 		lane.disconnected()
 	}
-	p.regroup(time.Now())
+	p.repartition(time.Now())
 }
 
-func (p *Publisher) onAnswer(now time.Time, answer *meridianv1.PublishBatchesResponse) {
-	attempt, isKnown := p.attempts[answer.GetRequestId()]
+func (p *Publisher) onResponse(now time.Time, response *meridianv1.PublishBatchesResponse) {
+	attempt, isKnown := p.attempts[response.GetRequestId()]
 	if !isKnown {
-		p.failAll(now, protocolError("received a response to unknown request %d", answer.GetRequestId()))
+		p.failAll(now, protocolError("received a response to unknown request %d", response.GetRequestId()))
 		return
 	}
-	delete(p.attempts, answer.GetRequestId())
-	p.answered = now
-	p.onPartitions(now, partitionsOf(answer))
+	delete(p.attempts, response.GetRequestId())
+	p.lastResponseAt = now
+	p.onPartitions(now, partitionsOf(response))
 	lane, batch := p.lanes[attempt.partition], attempt.batch
-	lane.awaited--
-	// Otherwise it failed meanwhile: the answer frees its place, and says nothing more.
+	lane.inFlight--
+	// If the batch has failed in the meantime, the response only frees its in-flight slot.
 	if batch.isSent && !batch.isDone && slices.Contains(lane.window, batch) {
 		batch.isSent = false
-		if published := answer.GetPublished(); published != nil {
+		if published := response.GetPublished(); published != nil {
 			p.onPublished(now, attempt.partition, batch, published)
-		} else if answer.GetError() != nil {
-			p.onRefused(now, attempt.partition, batch, errorOfMessage(answer.GetError()))
+		} else if response.GetError() != nil {
+			p.onRejected(now, attempt.partition, batch, errorOfMessage(response.GetError()))
 		} else {
 			p.failAll(now, protocolError("the response has no result"))
 		}
 	}
-	p.regroup(now)
+	p.repartition(now)
 }
 
 func (p *Publisher) onPublished(now time.Time, partition int, batch *batch, published *meridianv1.PublishedBatch) {
@@ -361,139 +364,140 @@ func (p *Publisher) onPublished(now time.Time, partition int, batch *batch, publ
 			batch.count, partition, published.GetEvents(), first.GetLane().GetPartition()))
 		return
 	}
-	p.progress, p.trouble, p.unhelped, p.goneSince = now, nil, 0, time.Time{}
+	p.progress, p.lastErr, p.retryableErrors, p.notFoundSince = now, nil, 0, time.Time{}
 	batch.receipt.ack = Ack{
 		Lane: laneOf(first.GetLane()), Offset: first.GetOffset(), HLC: first.GetHlc(), Regions: first.GetRegions(),
 		MissingRegions: first.GetMissingRegions(), Duplicate: published.GetDuplicate(),
 	}
 	p.lanes[partition].done(batch)
 	p.settle(batch, nil)
-	p.failRefused(now, partition)
+	p.failRejected(now, partition)
 }
 
-func (p *Publisher) onRefused(now time.Time, partition int, batch *batch, err *Error) {
+func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *Error) {
 	lane := p.lanes[partition]
 	switch {
 	case err.Reason == ReasonStreamRecreated:
-		// This try has stored nothing.
+		// This attempt stored nothing, so it does not count.
 		batch.tries--
 		p.onRecreated(now, lane, err)
 	case err.Reason == ReasonStreamNotFound:
 		batch.tries--
-		if p.goneSince.IsZero() {
-			p.goneSince = now
+		if p.notFoundSince.IsZero() {
+			p.notFoundSince = now
 		}
-		if now.Sub(p.goneSince) < publishGone {
-			p.tryAgain(now, lane, err)
+		if now.Sub(p.notFoundSince) < publisherRecreateTimeout {
+			p.scheduleRetry(now, lane, err)
 			return
 		}
 		for index := range p.lanes {
-			p.drop(now, index, err)
+			p.failPartition(now, index, err)
 		}
-	case err.isPassing():
-		p.unhelped++
-		lane.doubts = 0
-		p.tryAgain(now, lane, err)
-	case isOfSequence(err.Reason):
+	case err.isRetryable():
+		p.retryableErrors++
+		lane.sequenceErrors = 0
+		p.scheduleRetry(now, lane, err)
+	case isSequenceError(err.Reason):
 		batch.tries--
-		p.onSequence(now, partition, batch, err)
-	case err.Reason == ReasonPartitionsChanged && (p.grows || p.turns != nil):
-		lane.returnFrom(batch)
+		p.onSequenceError(now, partition, batch, err)
+	case err.Reason == ReasonPartitionsChanged && (p.isAddingPartitions || p.pendingSwitch != nil):
+		lane.markForRepartition(batch)
 	default:
-		batch.refusal = refusal(batch.tries, err)
-		p.failRefused(now, partition)
+		batch.rejection = rejectionError(batch.tries, err)
+		p.failRejected(now, partition)
 	}
 }
 
-// onSequence: the node expects another batch of this producer, or knows nothing of it any more. This try has stored nothing.
-func (p *Publisher) onSequence(now time.Time, partition int, batch *batch, err *Error) {
+// onSequenceError handles a node that expects another sequence number or has forgotten the producer. The attempt stored nothing.
+func (p *Publisher) onSequenceError(now time.Time, partition int, batch *batch, err *Error) {
 	lane := p.lanes[partition]
 	switch {
-	case !batch.isAlone:
-		// The batch before it was refused, and will be sent first. Where that one begins the session, the server does not know it yet.
-		lane.again(now)
-	case lane.doubt(now, p.doubtFor):
-		p.unhelped++
-		p.tryAgain(now, lane, err)
+	case !batch.wasFirstInWindow:
+		// The preceding batch was rejected and will be resent first. If that batch starts the session, the node does not know the session
+		// yet.
+		lane.resendAt(now)
+	case lane.shouldRetrySequence(now, p.sequenceRetryPeriod):
+		p.retryableErrors++
+		p.scheduleRetry(now, lane, err)
 	default:
-		p.settleDoubtful(lane.renew(now), err)
+		p.failInDoubt(lane.renew(now), err)
 	}
 }
 
-// settleDoubtful fails batches of which a try has no answer, where nobody can tell any more what came of it.
-func (p *Publisher) settleDoubtful(batches []*batch, err error) {
+// failInDoubt fails batches that have an unanswered attempt whose outcome can no longer be determined.
+func (p *Publisher) failInDoubt(batches []*batch, err error) {
 	for _, batch := range batches {
 		p.settle(batch, &PublishError{MayBeStored: true, Err: err})
 	}
 }
 
-// tryAgain sends a partition's batches again after a while.
-func (p *Publisher) tryAgain(now time.Time, lane *lane, err *Error) {
-	wait := backoff{tries: lane.refusals}
-	lane.again(now.Add(max(wait.next(), err.RetryAfter)))
-	lane.refusals++
-	p.trouble = err
+// scheduleRetry resends a partition's batches after a backoff.
+func (p *Publisher) scheduleRetry(now time.Time, lane *lane, err *Error) {
+	wait := backoff{tries: lane.rejections}
+	lane.resendAt(now.Add(max(wait.next(), err.RetryAfter)))
+	lane.rejections++
+	p.lastErr = err
 }
 
-// failRefused fails the partition's oldest open batch if the server refused it, and with it all that was taken after it.
-func (p *Publisher) failRefused(now time.Time, partition int) {
-	if window := p.lanes[partition].window; len(window) > 0 && window[0].refusal != nil {
-		p.drop(now, partition, window[0].refusal)
+// failRejected fails all pending batches of a partition if the oldest one was rejected.
+func (p *Publisher) failRejected(now time.Time, partition int) {
+	if window := p.lanes[partition].window; len(window) > 0 && window[0].rejection != nil {
+		p.failPartition(now, partition, window[0].rejection)
 	}
 }
 
-// drop gives up what a partition has open. Whether an event can be stored depends on how often its batch was sent.
-func (p *Publisher) drop(now time.Time, partition int, err error) {
+// failPartition fails all pending batches of a partition. MayBeStored depends on whether each batch was sent.
+func (p *Publisher) failPartition(now time.Time, partition int, err error) {
 	var first *PublishError
-	for place, batch := range p.lanes[partition].takeAll(now) {
+	for position, batch := range p.lanes[partition].takeAll(now) {
 		mayBeStored := batch.tries > 0
-		if place == 0 {
+		if position == 0 {
 			if !errors.As(err, &first) {
 				first = &PublishError{MayBeStored: mayBeStored, Err: err}
 			}
 			p.settle(batch, first)
 			continue
 		}
-		// The server takes no sequence past one that it refused.
-		p.settle(batch, &PublishError{MayBeStored: mayBeStored && first.MayBeStored, Err: abandoned(first.Err)})
+		// A node accepts no sequence number after one that it rejected.
+		p.settle(batch, &PublishError{MayBeStored: mayBeStored && first.MayBeStored, Err: abandonedError(first.Err)})
 	}
 }
 
-// failOpen gives up all that is open. What comes is tried anew, under new sessions.
-func (p *Publisher) failOpen(now time.Time, err error) {
+// failPending fails all pending events. Later events are published under new sessions.
+func (p *Publisher) failPending(now time.Time, err error) {
 	for _, lane := range p.lanes {
 		for _, batch := range lane.takeAll(now) {
 			p.settle(batch, &PublishError{MayBeStored: batch.tries > 0, Err: err})
 		}
 	}
-	p.regroup(now)
+	p.repartition(now)
 }
 
-// failAll ends the publisher: everything open fails, and all that comes.
+// failAll stops the publisher permanently: all pending and future events fail.
 func (p *Publisher) failAll(now time.Time, err error) {
 	if p.failed != nil {
 		return
 	}
 	p.failed = err
-	p.failOpen(now, err)
+	p.failPending(now, err)
 	clear(p.attempts)
 	p.stop()
 }
 
-// settle says what became of a batch's events.
+// settle completes the deliveries of a batch and releases its memory.
 func (p *Publisher) settle(batch *batch, err *PublishError) {
 	if err != nil {
 		p.failures.add(p, batch.receipt, batch.count, err)
 	}
 	close(batch.receipt.settled)
 	p.memory.Release(batch.cost)
-	p.count(-int64(batch.count))
+	p.addPending(-int64(batch.count))
 }
 
-// count notes that there are more or fewer events without an outcome.
-func (p *Publisher) count(events int64) {
-	p.open += events
-	if p.open == 0 && p.idle != nil {
+// addPending adjusts the number of pending events, and wakes Flush when it reaches zero.
+func (p *Publisher) addPending(events int64) {
+	p.pending += events
+	if p.pending == 0 && p.idle != nil {
 		close(p.idle)
 		p.idle = nil
 	}

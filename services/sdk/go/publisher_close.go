@@ -1,3 +1,5 @@
+// Flushes and closes a publisher, and tracks the failures that the application has not seen.
+
 package meridian
 
 import (
@@ -10,10 +12,10 @@ import (
 )
 
 const (
-	// How long Close goes on where its context was cancelled: whoever is told to end still means what it has sent.
-	closeWithin = 10 * time.Second
-	// So many failures are remembered one by one until somebody is told of them; of others their number.
-	mostFailures = 64
+	// Time for which Close keeps working after its context is cancelled, so that a shutdown does not lose sent events.
+	closeGracePeriod = 10 * time.Second
+	// Maximum number of unreported failures kept individually. Further failures are only counted.
+	maxFailedReceipts = 64
 )
 
 // Flush waits until every sent event is acknowledged or has failed. It returns the first failure since the previous Flush that
@@ -22,16 +24,16 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	if p == nil {
 		return nil
 	}
-	isIdle := p.untilIdle(ctx)
+	isIdle := p.waitIdle(ctx)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
 	case isIdle:
 		return p.failures.take()
-	case p.trouble != nil:
-		return fmt.Errorf("%w with %d events unacknowledged (last error: %w)", ctx.Err(), p.open, p.trouble)
+	case p.lastErr != nil:
+		return fmt.Errorf("%w with %d events unacknowledged (last error: %w)", ctx.Err(), p.pending, p.lastErr)
 	default:
-		return fmt.Errorf("%w with %d events unacknowledged", ctx.Err(), p.open)
+		return fmt.Errorf("%w with %d events unacknowledged", ctx.Err(), p.pending)
 	}
 }
 
@@ -44,9 +46,9 @@ func (p *Publisher) Close(ctx context.Context) error {
 	if p == nil {
 		return nil
 	}
-	lasting, cancel := outlasting(ctx, closeWithin)
+	graceCtx, cancel := withGracePeriod(ctx, closeGracePeriod)
 	defer cancel()
-	p.untilIdle(lasting)
+	p.waitIdle(graceCtx)
 	p.mu.Lock()
 	p.isClosing = true
 	p.mu.Unlock()
@@ -61,27 +63,28 @@ func (p *Publisher) Close(ctx context.Context) error {
 	return failure
 }
 
-// outlasting ends with a context's deadline, or so long after that was cancelled. One that is over already counts as cancelled.
-func outlasting(ctx context.Context, after time.Duration) (context.Context, context.CancelFunc) {
-	lasting, cancel := context.WithCancel(context.WithoutCancel(ctx))
+// withGracePeriod returns a context that ends at ctx's deadline, or the given time after ctx is cancelled. A ctx that is already done
+// counts as cancelled.
+func withGracePeriod(ctx context.Context, after time.Duration) (context.Context, context.CancelFunc) {
+	graceCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	wasOver := ctx.Err() != nil
 	stop := context.AfterFunc(ctx, func() {
 		if wasOver || errors.Is(ctx.Err(), context.Canceled) {
-			sleep(lasting, after)
+			sleep(graceCtx, after)
 		}
 		cancel()
 	})
-	return lasting, func() {
+	return graceCtx, func() {
 		stop()
 		cancel()
 	}
 }
 
-// untilIdle waits until no event is without an outcome. False: the context ended before.
-func (p *Publisher) untilIdle(ctx context.Context) bool {
+// waitIdle waits until no event is pending. It returns false if the context ends first.
+func (p *Publisher) waitIdle(ctx context.Context) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for p.open > 0 {
+	for p.pending > 0 {
 		if p.idle == nil {
 			p.idle = make(chan struct{})
 		}
@@ -93,43 +96,43 @@ func (p *Publisher) untilIdle(ctx context.Context) bool {
 		}
 		p.mu.Lock()
 		if ctx.Err() != nil {
-			return p.open == 0
+			return p.pending == 0
 		}
 	}
 	return true
 }
 
-// failures are events that failed, of which nobody was told yet.
+// failures tracks the failed events that have not been reported to the application yet.
 type failures struct {
 	events int64
-	// The first of them, and what the latest came to.
+	// Receipts of the earliest failures, and the most recent error.
 	receipts []*receipt
 	latest   error
-	// Counts flushes.
-	round int
+	// Incremented by each flush.
+	generation int
 }
 
-// telling is of whom a receipt's owners were told.
-type telling struct {
-	round  int
-	events int32
-	told   map[int32]bool
+// reportState records which events of a failed receipt have been reported to the application.
+type reportState struct {
+	generation int
+	events     int32
+	reported   map[int32]bool
 }
 
-// add gives the events of a receipt their outcome.
-func (f *failures) add(of *Publisher, receipt *receipt, events int32, err *PublishError) {
-	receipt.err, receipt.publisher, receipt.telling = err, of, telling{round: f.round, events: events}
+// add marks the events of a receipt as failed.
+func (f *failures) add(publisher *Publisher, receipt *receipt, events int32, err *PublishError) {
+	receipt.err, receipt.publisher, receipt.reportState = err, publisher, reportState{generation: f.generation, events: events}
 	f.events += int64(events)
 	f.latest = err
-	if len(f.receipts) < mostFailures {
+	if len(f.receipts) < maxFailedReceipts {
 		f.receipts = append(f.receipts, receipt)
 	}
 }
 
-// take gives what nobody was told of, and forgets it.
+// take returns the unreported failures as one error and clears them.
 func (f *failures) take() error {
 	failed := *f
-	*f = failures{round: f.round + 1}
+	*f = failures{generation: f.generation + 1}
 	if failed.events == 0 {
 		return nil
 	}
@@ -143,20 +146,20 @@ func (f *failures) take() error {
 	return fmt.Errorf("%d events failed; first error: %w", failed.events, first)
 }
 
-// hasTold: the caller knows of this failure.
-func (p *Publisher) hasTold(of Delivery) {
+// markReported records that the application has seen this delivery's failure, so Flush does not return it again.
+func (p *Publisher) markReported(delivery Delivery) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	telling := &of.receipt.telling
-	if telling.round != p.failures.round || telling.told[of.index] {
+	reportState := &delivery.receipt.reportState
+	if reportState.generation != p.failures.generation || reportState.reported[delivery.index] {
 		return
 	}
-	if telling.told == nil {
-		telling.told = map[int32]bool{}
+	if reportState.reported == nil {
+		reportState.reported = map[int32]bool{}
 	}
-	telling.told[of.index] = true
+	reportState.reported[delivery.index] = true
 	p.failures.events--
-	if len(telling.told) == int(telling.events) {
-		p.failures.receipts = slices.DeleteFunc(p.failures.receipts, func(receipt *receipt) bool { return receipt == of.receipt })
+	if len(reportState.reported) == int(reportState.events) {
+		p.failures.receipts = slices.DeleteFunc(p.failures.receipts, func(receipt *receipt) bool { return receipt == delivery.receipt })
 	}
 }

@@ -1,3 +1,5 @@
+// Tests how a publisher closes, reports failures and recovers from them.
+
 package meridian
 
 import (
@@ -15,22 +17,22 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-func publishing(t *testing.T, node *fakeNode, options PublisherOptions) *Publisher {
+func newTestPublisher(t *testing.T, node *fakeNode, options PublisherOptions) *Publisher {
 	t.Helper()
 	endpoint, _ := node.serve(t)
-	publisher, err := connected(t, Settings{Endpoints: []string{endpoint}}).NewPublisher(t.Context(), "s", options)
+	publisher, err := mustConnect(t, Settings{Endpoints: []string{endpoint}}).NewPublisher(t.Context(), "s", options)
 	if err != nil {
 		t.Fatal(err)
 	}
-	publisher.doubtFor = 200 * time.Millisecond
+	publisher.sequenceRetryPeriod = 200 * time.Millisecond
 	return publisher
 }
 
-// A service is told to end: `defer publisher.Close(ctx)` publishes all the same.
-func TestCloseAfterTheEnd(t *testing.T) {
+// During a shutdown, `defer publisher.Close(ctx)` still publishes the pending events.
+func TestCloseFlushesAfterCancellation(t *testing.T) {
 	const count = 5000
 	node := newFakeNode(3)
-	publisher := publishing(t, node, PublisherOptions{})
+	publisher := newTestPublisher(t, node, PublisherOptions{})
 	ctx, end := context.WithCancel(t.Context())
 	for n := range count {
 		if _, err := publisher.Send(ctx, Event{Value: fmt.Append(nil, n)}); err != nil {
@@ -41,22 +43,22 @@ func TestCloseAfterTheEnd(t *testing.T) {
 	if err := publisher.Close(ctx); err != nil || node.stored() != count {
 		t.Errorf("%d events are stored: %v", node.stored(), err)
 	}
-	var none *Publisher
-	var nobody *Client
-	if err := errors.Join(publisher.Close(ctx), none.Close(ctx), none.Flush(ctx), nobody.Close()); err != nil {
+	var nilPublisher *Publisher
+	var nilClient *Client
+	if err := errors.Join(publisher.Close(ctx), nilPublisher.Close(ctx), nilPublisher.Flush(ctx), nilClient.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestCloseInVain(t *testing.T) {
-	node := newCalmNode(1, "")
-	node.isSilent.Store(true)
-	publisher := publishing(t, node, PublisherOptions{})
+func TestCloseFailsUnacknowledgedEvents(t *testing.T) {
+	node := newReliableNode(1, "")
+	node.dropsResponses.Store(true)
+	publisher := newTestPublisher(t, node, PublisherOptions{})
 	delivery, err := publisher.Send(t.Context(), Event{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for !node.hasTaken.Load() {
+	for !node.hasReceived.Load() {
 		time.Sleep(time.Millisecond)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
@@ -70,7 +72,7 @@ func TestCloseInVain(t *testing.T) {
 	}
 }
 
-func TestOutlasting(t *testing.T) {
+func TestGracePeriodFollowsCancellation(t *testing.T) {
 	for name, row := range map[string]struct {
 		context func(context.Context) (context.Context, context.CancelFunc)
 		lasts   time.Duration
@@ -93,24 +95,24 @@ func TestOutlasting(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ctx, cancel := row.context(t.Context())
 				defer cancel()
-				begun := time.Now()
-				lasting, end := outlasting(ctx, 10*time.Second)
+				startedAt := time.Now()
+				graceCtx, end := withGracePeriod(ctx, 10*time.Second)
 				defer end()
-				<-lasting.Done()
-				if lasted := time.Since(begun); lasted != row.lasts {
-					t.Errorf("it lasts %v", lasted)
+				<-graceCtx.Done()
+				if lasted := time.Since(startedAt); lasted != row.lasts {
+					t.Errorf("context ended after %v", lasted)
 				}
 			})
 		})
 	}
 }
 
-// The cluster knows nothing of the publisher's sessions any more: what is surely not stored goes under another one, and what may be
-// fails once, and says so.
-func TestForgottenProducer(t *testing.T) {
+// After the cluster forgets the publisher's sessions, unstored events are resent under a new session. An event that may be stored fails
+// once, with MayBeStored.
+func TestPublisherRecoversFromExpiredSession(t *testing.T) {
 	const partitions = 20
-	node := newCalmNode(partitions, "")
-	publisher := publishing(t, node, PublisherOptions{})
+	node := newReliableNode(partitions, "")
+	publisher := newTestPublisher(t, node, PublisherOptions{})
 	publish := func(value string) error {
 		partition := uint32(0)
 		_, err := publisher.Publish(t.Context(), Event{Partition: &partition, Value: []byte(value)})
@@ -125,7 +127,7 @@ func TestForgottenProducer(t *testing.T) {
 		if err := publisher.Flush(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		node.forget()
+		node.forgetProducers()
 	}
 	if node.stored() != 3*partitions {
 		t.Errorf("%d events are stored", node.stored())
@@ -133,7 +135,7 @@ func TestForgottenProducer(t *testing.T) {
 	if err := publish("known again"); err != nil {
 		t.Fatal(err)
 	}
-	node.restarts.Store(true)
+	node.restartAfterNext.Store(true)
 	err := publish("doubtful")
 	var failed *PublishError
 	if !errors.As(err, &failed) || !failed.MayBeStored || ReasonOf(err) != ReasonProducerExpired {
@@ -143,15 +145,15 @@ func TestForgottenProducer(t *testing.T) {
 		t.Error(err)
 	}
 	if err := publisher.Close(t.Context()); err != nil {
-		t.Errorf("the caller knows of it: %v", err)
+		t.Errorf("Close repeated a reported failure: %v", err)
 	}
 }
 
-// No node answers for too long: that fails what is open, and nothing that comes later.
-func TestComesBack(t *testing.T) {
-	node := newCalmNode(1, "")
+// A progress timeout fails the pending events, but not later ones.
+func TestPublisherRecoversAfterOutage(t *testing.T) {
+	node := newReliableNode(1, "")
 	endpoint, stop := node.serve(t)
-	publisher, err := connected(t, Settings{Endpoints: []string{endpoint}}).NewPublisher(t.Context(), "s", PublisherOptions{ProgressTimeout: 300 * time.Millisecond})
+	publisher, err := mustConnect(t, Settings{Endpoints: []string{endpoint}}).NewPublisher(t.Context(), "s", PublisherOptions{ProgressTimeout: 300 * time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -168,25 +170,25 @@ func TestComesBack(t *testing.T) {
 	}
 }
 
-// A node takes batches, answers other calls, and nothing to these.
-func TestIsHeardAgain(t *testing.T) {
-	node := newCalmNode(1, "")
-	node.isSilent.Store(true)
-	publisher := publishing(t, node, PublisherOptions{ProgressTimeout: time.Second})
+// The node accepts batches and answers other calls, but never acknowledges the batches.
+func TestPublisherRecoversAfterLostResponses(t *testing.T) {
+	node := newReliableNode(1, "")
+	node.dropsResponses.Store(true)
+	publisher := newTestPublisher(t, node, PublisherOptions{ProgressTimeout: time.Second})
 	var failed *PublishError
 	if _, err := publisher.Publish(t.Context(), Event{}); !errors.As(err, &failed) || !failed.MayBeStored {
 		t.Errorf("%v", err)
 	}
-	node.isSilent.Store(false)
+	node.dropsResponses.Store(false)
 	if _, err := publisher.Publish(t.Context(), Event{}); err != nil {
 		t.Error(err)
 	}
 }
 
-// Flush gives a failure that nobody was told of.
-func TestUntoldFailures(t *testing.T) {
-	node := newCalmNode(2, "")
-	publisher := publishing(t, node, PublisherOptions{})
+// Flush returns only failures that Wait has not already returned.
+func TestFlushReturnsUnreportedFailures(t *testing.T) {
+	node := newReliableNode(2, "")
+	publisher := newTestPublisher(t, node, PublisherOptions{})
 	var deliveries []Delivery
 	for partition := range uint32(2) {
 		for range 2 {
@@ -194,7 +196,7 @@ func TestUntoldFailures(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		node.restarts.Store(true)
+		node.restartAfterNext.Store(true)
 		delivery, err := publisher.Send(t.Context(), Event{Partition: &partition})
 		if err != nil {
 			t.Fatal(err)
@@ -211,10 +213,9 @@ func TestUntoldFailures(t *testing.T) {
 	}
 }
 
-// A context that ends is no fault of a node.
-func TestEndedContext(t *testing.T) {
-	endpoint, _ := newCalmNode(1, "").serve(t)
-	client := connected(t, Settings{Endpoints: []string{endpoint}})
+func TestCancelledContextIsNotANodeError(t *testing.T) {
+	endpoint, _ := newReliableNode(1, "").serve(t)
+	client := mustConnect(t, Settings{Endpoints: []string{endpoint}})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	consumer, err := client.NewConsumer("s", ConsumerOptions{})
@@ -234,24 +235,24 @@ func TestEndedContext(t *testing.T) {
 	}
 }
 
-// Nodes of several regions in any order: their own region's come first, and none is used for another one's.
-func TestEndpointsOfRegions(t *testing.T) {
-	list := newNodes([]place{{address: "us-1:1"}, {address: "eu-1:1"}, {address: "us-2:1"}, {address: "proxy:1"}})
-	list.place(list.all[0], &meridianv1.GetTopologyResponse{Node: 1, Region: "us", Nodes: []*meridianv1.Node{
+// With endpoints of several regions in any order, pickInRegion prefers the region's nodes and never returns a node of another region.
+func TestNodeSelectionPrefersSameRegion(t *testing.T) {
+	list := newNodes([]endpoint{{address: "us-1:1"}, {address: "eu-1:1"}, {address: "us-2:1"}, {address: "proxy:1"}})
+	list.recordTopology(list.all[0], &meridianv1.GetTopologyResponse{Node: 1, Region: "us", Nodes: []*meridianv1.Node{
 		{Id: 1, Region: "us", Endpoint: "https://us-1:1"}, {Id: 2, Region: "us", Endpoint: "https://us-2:1"}, {Id: 3, Region: "eu", Endpoint: "https://eu-1:1"},
 	}})
 	failed := &Error{Reason: ReasonUnreachable}
 	for _, want := range []string{"us-1:1", "us-2:1", "proxy:1"} {
-		at := list.useIn("us")
+		at := list.pickInRegion("us")
 		if at.address != want {
-			t.Fatalf("%s and not %s", at.address, want)
+			t.Fatalf("picked %s, want %s", at.address, want)
 		}
-		list.failed(at, failed)
+		list.recordFailure(at, failed)
 	}
-	if at := list.use(); at.address != "eu-1:1" {
+	if at := list.pick(); at.address != "eu-1:1" {
 		t.Errorf("%s", at.address)
 	}
-	if beyond := list.beyond("us"); len(beyond) != 2 {
-		t.Errorf("%d are elsewhere", len(beyond))
+	if outside := list.outsideRegion("us"); len(outside) != 2 {
+		t.Errorf("%d nodes are outside the region, want 2", len(outside))
 	}
 }

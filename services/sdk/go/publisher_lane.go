@@ -1,3 +1,5 @@
+// Queues, numbers and resends a publisher's batches for one partition.
+
 package meridian
 
 import (
@@ -7,142 +9,142 @@ import (
 )
 
 const (
-	// So many batches of a partition are under way at most: a node knows the last five of a producer again.
-	batchesUnderWay = 5
-	// A node that was deposed and does not know it yet refuses sequences that are right. It is believed once that was the only answer
-	// for so long and so often.
-	doubtFor   = 5 * time.Second
-	doubtTimes = 4
+	// Limit of in-flight batches per partition. A node deduplicates only a producer's last five batches.
+	maxInFlightBatches = 5
+	// A deposed leader that does not know it yet rejects valid sequence numbers. A sequence error is therefore final only after it was the
+	// sole response for this long and this many times.
+	sequenceRetryPeriod   = 5 * time.Second
+	minSequenceRejections = 4
 )
 
-// session is an idempotent producer's id. Each is used once per partition.
+// session is the ID of an idempotent producer. A partition never returns to a session that it has ended.
 type session struct {
 	id         int64
 	epoch      int16
 	generation int
 }
 
-// batch is gathered, then numbered and sent, and sent again as it is until it has its answer.
+// batch collects events, gets a sequence number, and is then resent unchanged until it has an outcome.
 type batch struct {
-	records
+	batchBuilder
 	receipt *receipt
 	cost    int64
-	// It takes no more events.
+	// True once the batch accepts no more events.
 	isClosed bool
-	// Some of its events are here by their key; those named are here though they have one.
-	isByKey bool
-	fixed   map[int32]bool
+	// hasKeyedEvents is true if any event was partitioned by key. pinned holds the indexes of keyed events with an explicit partition.
+	hasKeyedEvents bool
+	pinned         map[int32]bool
 
 	sequence int32
 	encoded  []byte
 	tries    int
-	// Under way, and whether nothing was open before it when it was sent.
-	isSent, isAlone bool
-	isDone          bool
-	// It is stored nowhere, and goes where its events belong now.
-	isReturned bool
-	refusal    *PublishError
+	// Whether the batch is in flight, and whether no earlier batch was pending when it was sent.
+	isSent, wasFirstInWindow bool
+	isDone                   bool
+	// True if the batch is treated as not stored, and its events must be assigned to partitions again.
+	needsRepartition bool
+	rejection        *PublishError
 }
 
-// lane is one partition, as a publisher sends to it. Batches are numbered, sent, and sent again in order.
+// lane is a publisher's state for one partition. Batches are numbered, sent and resent in order.
 type lane struct {
 	session    *session
 	generation int
 	sequence   int32
-	// Numbered and without an answer, in order; done ones stay until those before them are.
+	// Numbered batches without an outcome, in order. An acknowledged batch stays until all earlier ones are acknowledged.
 	window []*batch
-	// Not numbered yet; the last one takes more.
+	// Batches without a sequence number. The last one accepts more events.
 	queue []*batch
-	// Answers that are to come.
-	awaited int
-	// Nothing is sent before this, and before all that is under way is answered.
-	pause    time.Time
-	isPaused bool
-	refusals int
-	doubted  time.Time
-	doubts   int
-	// Nothing new is numbered: the stream changes. With isLeaving nothing at all is sent.
+	// Number of outstanding responses.
+	inFlight int
+	// A paused lane sends nothing until this time has passed and all in-flight batches are answered.
+	resumeAt             time.Time
+	isPaused             bool
+	rejections           int
+	firstSequenceErrorAt time.Time
+	sequenceErrors       int
+	// While the stream changes, isHeld stops new batches from being numbered, and isLeaving stops all sending.
 	isHeld, isLeaving bool
 	lastUsed          time.Time
 }
 
-// push takes an event. True: there was nothing to number before.
-func (l *lane) push(event *Event, isFixed bool, cost int64, most int) (Delivery, bool) {
-	isNews := len(l.queue) == 0
+// push appends an event. It returns true if the queue was empty.
+func (l *lane) push(event *Event, isPinned bool, cost int64, limit int) (Delivery, bool) {
+	isNew := len(l.queue) == 0
 	var open *batch
-	if !isNews {
+	if !isNew {
 		open = l.queue[len(l.queue)-1]
 	}
-	if open == nil || open.isClosed || len(open.gathered)+event.bytes() > most {
+	if open == nil || open.isClosed || len(open.data)+event.bytes() > limit {
 		open = &batch{receipt: newReceipt()}
 		l.queue = append(l.queue, open)
 	}
 	if event.Key != nil {
-		if isFixed {
-			if open.fixed == nil {
-				open.fixed = map[int32]bool{}
+		if isPinned {
+			if open.pinned == nil {
+				open.pinned = map[int32]bool{}
 			}
-			open.fixed[open.count] = true
+			open.pinned[open.count] = true
 		} else {
-			open.isByKey = true
+			open.hasKeyedEvents = true
 		}
 	}
 	delivery := Delivery{receipt: open.receipt, index: open.count}
 	open.add(event)
 	open.cost += cost
-	return delivery, isNews
+	return delivery, isNew
 }
 
-// isFull says whether an event would begin another batch.
-func (l *lane) isFull(event *Event, most int) bool {
+// isFull reports whether the event would start a new batch.
+func (l *lane) isFull(event *Event, limit int) bool {
 	if len(l.queue) == 0 {
 		return false
 	}
 	open := l.queue[len(l.queue)-1]
-	return open.isClosed || len(open.gathered)+event.bytes() > most
+	return open.isClosed || len(open.data)+event.bytes() > limit
 }
 
 func (l *lane) hasWork() bool { return len(l.window) > 0 || len(l.queue) > 0 }
 
-// unsent is the first batch to send again. Nothing passes one that was refused.
+// unsent returns the first batch to resend. No batch may overtake a rejected one.
 func (l *lane) unsent() *batch {
 	for _, batch := range l.window {
-		if batch.refusal != nil {
+		if batch.rejection != nil {
 			return nil
 		}
-		if !batch.isSent && !batch.isDone && !batch.isReturned {
+		if !batch.isSent && !batch.isDone && !batch.needsRepartition {
 			return batch
 		}
 	}
 	return nil
 }
 
-func (l *lane) mayNumber() bool {
-	if l.isHeld || len(l.queue) == 0 || len(l.window) >= batchesUnderWay {
+func (l *lane) canStartBatch() bool {
+	if l.isHeld || len(l.queue) == 0 || len(l.window) >= maxInFlightBatches {
 		return false
 	}
 	for _, batch := range l.window {
-		if batch.refusal != nil {
+		if batch.rejection != nil {
 			return false
 		}
 	}
 	return true
 }
 
-// isReady says whether next has something: a batch to send again, or a new one and a session that this partition has not used up.
+// isReady reports whether there is a batch to resend, or a new batch and a session that this partition can use.
 func (l *lane) isReady(now time.Time, current *session) bool {
-	if l.isLeaving || l.isPaused && (l.awaited > 0 || now.Before(l.pause)) {
+	if l.isLeaving || l.isPaused && (l.inFlight > 0 || now.Before(l.resumeAt)) {
 		return false
 	}
-	return l.unsent() != nil || l.mayNumber() && (l.session != nil || current != nil && current.generation > l.generation)
+	return l.unsent() != nil || l.canStartBatch() && (l.session != nil || current != nil && current.generation > l.generation)
 }
 
-// wantsSession says whether only that is missing.
-func (l *lane) wantsSession(current *session) bool {
-	return l.session == nil && l.mayNumber() && !l.isLeaving && (current == nil || current.generation <= l.generation)
+// needsSession reports whether only a new session is missing to send the next batch.
+func (l *lane) needsSession(current *session) bool {
+	return l.session == nil && l.canStartBatch() && !l.isLeaving && (current == nil || current.generation <= l.generation)
 }
 
-// next gives the batch to send now; none: nothing is ready.
+// next returns the batch to send now, or nil.
 func (l *lane) next(now time.Time, current *session) *batch {
 	if !l.isReady(now, current) {
 		return nil
@@ -158,117 +160,118 @@ func (l *lane) next(now time.Time, current *session) *batch {
 		next.isClosed = true
 		next.sequence = l.sequence
 		if next.encoded != nil {
-			renumber(next.encoded, producer{l.session.id, l.session.epoch, next.sequence})
+			setProducer(next.encoded, producer{l.session.id, l.session.epoch, next.sequence})
 		}
-		// Kafka's sequences go on from 0 after the highest.
+		// Kafka's sequence numbers wrap around to 0.
 		l.sequence = (l.sequence + next.count) & 0x7fff_ffff
 		l.window = append(l.window, next)
 	}
-	next.isSent, next.isAlone = true, l.window[0] == next
+	next.isSent, next.wasFirstInWindow = true, l.window[0] == next
 	next.tries++
-	l.awaited++
+	l.inFlight++
 	l.lastUsed = now
 	return next
 }
 
-// again sends everything once more that is not done, in order, once all that is under way is answered and the time has come.
-func (l *lane) again(at time.Time) {
-	if !l.isPaused || at.After(l.pause) {
-		l.pause = at
+// resendAt pauses the lane until the given time and until all in-flight batches are answered. Pending batches are then resent in order.
+func (l *lane) resendAt(at time.Time) {
+	if !l.isPaused || at.After(l.resumeAt) {
+		l.resumeAt = at
 	}
 	l.isPaused = true
 }
 
-// done takes a batch out that is acknowledged.
+// done removes an acknowledged batch from the window.
 func (l *lane) done(batch *batch) {
 	batch.isDone = true
 	batch.encoded = nil
 	for len(l.window) > 0 && l.window[0].isDone {
 		l.window = l.window[1:]
 	}
-	l.refusals = 0
-	l.doubts = 0
+	l.rejections = 0
+	l.sequenceErrors = 0
 }
 
-// doubt says whether a refused sequence is to be tried again before it is believed.
-func (l *lane) doubt(now time.Time, atLeast time.Duration) bool {
-	if l.doubts == 0 {
-		l.doubted = now
+// shouldRetrySequence counts a sequence error and reports whether to retry rather than treat it as final.
+func (l *lane) shouldRetrySequence(now time.Time, atLeast time.Duration) bool {
+	if l.sequenceErrors == 0 {
+		l.firstSequenceErrorAt = now
 	}
-	l.doubts++
-	return now.Sub(l.doubted) < atLeast || l.doubts < doubtTimes
+	l.sequenceErrors++
+	return now.Sub(l.firstSequenceErrorAt) < atLeast || l.sequenceErrors < minSequenceRejections
 }
 
-// renew ends the session, and has what it numbered go under another one. It gives what may be stored all the same, and is no longer this
-// partition's: nothing, where the first batch is stored nowhere, as then none is that came after it.
+// renew ends the session and requeues its batches for the next one. It removes and returns the batches that may have been stored. There are
+// none if the first batch was not stored, because then no later batch was.
 func (l *lane) renew(now time.Time) []*batch {
-	var doubtful, all []*batch
-	isSure := false
-	for place, batch := range l.window {
-		isSure = isSure || place == 0 && batch.tries == 0
+	var inDoubt, all []*batch
+	noneStored := false
+	for position, batch := range l.window {
+		noneStored = noneStored || position == 0 && batch.tries == 0
 		switch {
 		case batch.isDone:
-		case batch.tries > 0 && !isSure:
-			doubtful = append(doubtful, batch)
+		case batch.tries > 0 && !noneStored:
+			inDoubt = append(inDoubt, batch)
 		default:
-			batch.isSent, batch.tries, batch.refusal = false, 0, nil
+			batch.isSent, batch.tries, batch.rejection = false, 0, nil
 			all = append(all, batch)
 		}
 	}
-	l.session, l.window, l.queue, l.doubts = nil, nil, append(all, l.queue...), 0
-	l.again(now)
-	return doubtful
+	l.session, l.window, l.queue, l.sequenceErrors = nil, nil, append(all, l.queue...), 0
+	l.resendAt(now)
+	return inDoubt
 }
 
-// disconnected: every answer that was to come is.
+// disconnected marks all batches as unsent, because their responses will not arrive.
 func (l *lane) disconnected() {
-	l.awaited = 0
+	l.inFlight = 0
 	for _, batch := range l.window {
 		batch.isSent = false
 	}
 }
 
-// returnFrom: the stream has grown, and a batch is not stored. So nothing is that was sent after it: its numbers do not follow.
-func (l *lane) returnFrom(first *batch) {
+// markForRepartition marks a batch that was rejected after a partition increase, and all later batches. Those cannot be stored either,
+// because their sequence numbers would leave a gap.
+func (l *lane) markForRepartition(first *batch) {
 	isAfter := false
 	for _, batch := range l.window {
 		isAfter = isAfter || batch == first
-		batch.isReturned = batch.isReturned || isAfter && !batch.isDone
+		batch.needsRepartition = batch.needsRepartition || isAfter && !batch.isDone
 	}
 }
 
-// isDrained: nothing is under way, and it is known of all that was sent whether it is stored.
+// isDrained reports whether nothing is in flight and the outcome of every sent batch is known.
 func (l *lane) isDrained() bool {
-	if l.awaited > 0 {
+	if l.inFlight > 0 {
 		return false
 	}
 	for _, batch := range l.window {
-		if !batch.isDone && !batch.isReturned {
+		if !batch.isDone && !batch.needsRepartition {
 			return false
 		}
 	}
 	return true
 }
 
-// leave ends the session, and gives what may be in the log that is left behind, unless that is to be repeated. All else is marked as stored
-// nowhere.
-func (l *lane) leave(repeats bool) []*batch {
+// leave ends the session and returns the batches that may be stored in the old log, unless republish is set. All other pending batches are
+// marked for repartitioning.
+func (l *lane) leave(republish bool) []*batch {
 	l.session = nil
-	var doubtful []*batch
+	var inDoubt []*batch
 	for _, batch := range l.window {
 		switch {
-		case batch.isDone || batch.isReturned:
-		case batch.tries > 0 && !repeats:
-			doubtful = append(doubtful, batch)
+		case batch.isDone || batch.needsRepartition:
+		case batch.tries > 0 && !republish:
+			inDoubt = append(inDoubt, batch)
 		default:
-			batch.isReturned = true
+			batch.needsRepartition = true
 		}
 	}
-	return doubtful
+	return inDoubt
 }
 
-// takeAll gives everything up that has no outcome, in order, and ends the session: the next batch begins another. What is under way is
-// waited for, so that nothing old can be stored after it.
+// takeAll removes all pending batches, in order, and ends the session. The next session waits for in-flight requests, so that no old batch
+// can be stored after a new one.
 func (l *lane) takeAll(now time.Time) []*batch {
 	var all []*batch
 	for _, batch := range append(l.window, l.queue...) {
@@ -276,18 +279,19 @@ func (l *lane) takeAll(now time.Time) []*batch {
 			all = append(all, batch)
 		}
 	}
-	l.session, l.window, l.queue, l.doubts = nil, nil, nil, 0
-	l.again(now)
+	l.session, l.window, l.queue, l.sequenceErrors = nil, nil, nil, 0
+	l.resendAt(now)
 	return all
 }
 
-// isOfSequence: a batch can be refused so for no fault but that of the one before it.
-func isOfSequence(reason string) bool {
+// isSequenceError reports whether a rejection may be caused only by the failure of the preceding batch.
+func isSequenceError(reason string) bool {
 	return reason == ReasonOutOfSequence || reason == ReasonProducerExpired
 }
 
-// refusal is what one means for a batch that was sent so often, this time too: it is in the log only if an earlier try is.
-func refusal(tries int, err *Error) *PublishError {
-	isVague := err.Reason == ReasonInternal || err.Reason == ReasonDamaged || err.Code == codes.Unknown
-	return &PublishError{MayBeStored: tries > 1 || isVague, Err: err}
+// rejectionError returns the error for a batch that was rejected on attempt number tries. The batch may be stored only if there was an
+// earlier attempt or the error is ambiguous.
+func rejectionError(tries int, err *Error) *PublishError {
+	isAmbiguous := err.Reason == ReasonInternal || err.Reason == ReasonDamaged || err.Code == codes.Unknown
+	return &PublishError{MayBeStored: tries > 1 || isAmbiguous, Err: err}
 }

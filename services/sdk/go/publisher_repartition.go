@@ -7,95 +7,93 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// What a publisher does when its stream grows, is created again, or goes on in another region: keys belong to other partitions then, or
-// the log is another.
+// This file repartitions a publisher's pending events after a partition increase, a recreated stream or a region failover.
 //
-// Law: nothing goes where its key belongs now before all that was sent has its answer. So a key's events keep their order over the
-// change. What was not stored, and what was never sent, goes in its order where it belongs now; what may be in a log that is left behind
-// fails, and says so, unless the caller allows that it is published again.
+// Invariant: no event moves before all in-flight batches are answered, so the events of a key stay in order. Unsent and unstored events
+// move in order. Events that may be in the old log fail with MayBeStored, unless the application allows republishing.
 
-// turn is what a publisher goes over to.
-type turn struct {
+// logSwitch is a pending move to a recreated stream or to another region.
+type logSwitch struct {
 	partitions uint32
-	why        error
-	// What may be in the log that is left behind goes along all the same.
-	repeats bool
+	cause      error
+	// Whether events that may be in the old log are published again.
+	republish bool
 }
 
-// partitionsOf is how many partitions a node says that the stream has; 0: it does not say.
-func partitionsOf(answer *meridianv1.PublishBatchesResponse) uint32 {
-	count := answer.GetPartitions()
-	if refused := answer.GetError(); refused.GetReason() == ReasonPartitionsChanged {
-		// Who leads the partition may know of more than the node that answers.
-		if told, err := strconv.ParseUint(refused.GetMetadata()["partitions"], 10, 32); err == nil {
-			count = max(count, uint32(told))
+// partitionsOf returns the stream's partition count according to a response, or 0 if it has none.
+func partitionsOf(response *meridianv1.PublishBatchesResponse) uint32 {
+	count := response.GetPartitions()
+	if rejection := response.GetError(); rejection.GetReason() == ReasonPartitionsChanged {
+		// The partition's leader may know a higher count than the responding node.
+		if reported, err := strconv.ParseUint(rejection.GetMetadata()["partitions"], 10, 32); err == nil {
+			count = max(count, uint32(reported))
 		}
 	}
 	return count
 }
 
-// onPartitions: the stream has so many, or had: a node may be behind.
+// onPartitions starts repartitioning if the count has increased. A lower count comes from a lagging node and is ignored.
 func (p *Publisher) onPartitions(now time.Time, count uint32) {
-	if int(count) <= len(p.lanes) || count > mostPartitions || p.failed != nil || p.turns != nil {
+	if int(count) <= len(p.lanes) || count > maxPartitions || p.failed != nil || p.pendingSwitch != nil {
 		return
 	}
 	p.addPartitions(count)
 	for _, lane := range p.lanes {
 		lane.isHeld = true
 	}
-	p.grows = true
-	p.regroup(now)
+	p.isAddingPartitions = true
+	p.repartition(now)
 }
 
-// onRecreated: the name is another stream's now.
+// onRecreated switches to the new stream that now has the publisher's stream name.
 func (p *Publisher) onRecreated(now time.Time, lane *lane, err *Error) {
 	id, _ := strconv.ParseUint(err.Details["stream_id"], 10, 64)
 	partitions, _ := strconv.ParseUint(err.Details["partitions"], 10, 32)
 	switch {
-	case id == 0 || partitions == 0 || partitions > mostPartitions:
+	case id == 0 || partitions == 0 || partitions > maxPartitions:
 		p.failAll(now, protocolError("%v: the error has no valid stream ID or partition count", err))
 	case id > p.streamID:
 		p.streamID = id
-		p.turnTo(&turn{partitions: uint32(partitions), why: err})
+		p.startSwitch(&logSwitch{partitions: uint32(partitions), cause: err})
 	case !lane.isLeaving:
-		// A node that is behind.
-		p.tryAgain(now, lane, err)
+		// The node is lagging and does not know the new stream yet.
+		p.scheduleRetry(now, lane, err)
 	}
 }
 
-func (p *Publisher) turnTo(to *turn) {
-	p.goneSince = time.Time{}
+func (p *Publisher) startSwitch(to *logSwitch) {
+	p.notFoundSince = time.Time{}
 	p.addPartitions(to.partitions)
 	for _, lane := range p.lanes {
 		lane.isHeld, lane.isLeaving = true, true
 	}
-	p.turns = to
+	p.pendingSwitch = to
 }
 
-// regroup puts everything where it belongs now, once nothing is under way.
-func (p *Publisher) regroup(now time.Time) {
-	if p.failed != nil || !p.grows && p.turns == nil {
+// repartition moves all pending events to their new partitions, once nothing is in flight.
+func (p *Publisher) repartition(now time.Time) {
+	if p.failed != nil || !p.isAddingPartitions && p.pendingSwitch == nil {
 		return
 	}
 	for _, lane := range p.lanes {
-		if p.turns != nil && lane.awaited > 0 || p.turns == nil && !lane.isDrained() {
+		if p.pendingSwitch != nil && lane.inFlight > 0 || p.pendingSwitch == nil && !lane.isDrained() {
 			return
 		}
 	}
-	turns := p.turns
-	p.grows, p.turns = false, nil
-	p.chosenOf = uint32(len(p.lanes))
-	if turns != nil {
-		p.chosenOf = turns.partitions
+	pendingSwitch := p.pendingSwitch
+	p.isAddingPartitions, p.pendingSwitch = false, nil
+	p.keyPartitions = uint32(len(p.lanes))
+	if pendingSwitch != nil {
+		p.keyPartitions = pendingSwitch.partitions
 		for _, lane := range p.lanes {
-			p.settleDoubtful(lane.leave(turns.repeats), turns.why)
+			p.failInDoubt(lane.leave(pendingSwitch.republish), pendingSwitch.cause)
 		}
 	}
 	taken := make([][]*batch, len(p.lanes))
 	for index, lane := range p.lanes {
 		for _, batch := range lane.window {
-			if batch.isReturned {
-				// What is still on its way of it finds no place in the log under another session.
+			if batch.needsRepartition {
+				// End the session, so that a delayed request for this batch cannot be stored among the new session's batches.
 				lane.session = nil
 				taken[index] = append(taken[index], batch)
 			}
@@ -104,21 +102,21 @@ func (p *Publisher) regroup(now time.Time) {
 		lane.window, lane.queue = nil, nil
 		lane.isHeld, lane.isLeaving = false, false
 	}
-	p.lanes = p.lanes[:p.chosenOf]
+	p.lanes = p.lanes[:p.keyPartitions]
 	p.sticky, p.scan = p.sticky%len(p.lanes), p.scan%len(p.lanes)
 	for index, batches := range taken {
 		for _, batch := range batches {
-			if err := p.place(index, batch, turns); err != nil {
+			if err := p.redistribute(index, batch, pendingSwitch); err != nil {
 				p.failAll(now, protocolError("cannot decode a batch that this client encoded: %v", err))
 				return
 			}
 		}
 	}
-	p.tell()
+	p.wakeSender()
 }
 
-// place takes a batch apart.
-func (p *Publisher) place(from int, batch *batch, turns *turn) error {
+// redistribute decodes a batch and queues each event in its new partition.
+func (p *Publisher) redistribute(from int, batch *batch, pendingSwitch *logSwitch) error {
 	events := batch.events()
 	if batch.encoded != nil {
 		var err error
@@ -134,22 +132,22 @@ func (p *Publisher) place(from int, batch *batch, turns *turn) error {
 		if !ok {
 			break
 		}
-		to, isFixed := from, batch.fixed[index]
-		if event.Key != nil && !isFixed {
-			to = int(PartitionForKey(event.Key, p.chosenOf))
+		to, isPinned := from, batch.pinned[index]
+		if event.Key != nil && !isPinned {
+			to = int(PartitionForKey(event.Key, p.keyPartitions))
 		}
 		if to >= len(p.lanes) {
-			// The new stream lacks its partition.
+			// The event's partition does not exist in the new stream.
 			failed := newReceipt()
-			p.failures.add(p, failed, 1, &PublishError{Err: turns.why})
+			p.failures.add(p, failed, 1, &PublishError{Err: pendingSwitch.cause})
 			close(failed.settled)
-			batch.receipt.elsewhere = append(batch.receipt.elsewhere, Delivery{receipt: failed})
+			batch.receipt.movedTo = append(batch.receipt.movedTo, Delivery{receipt: failed})
 			p.memory.Release(costOf(&event))
-			p.count(-1)
+			p.addPending(-1)
 			continue
 		}
-		delivery, _ := p.lanes[to].push(&event, isFixed, costOf(&event), p.options.BatchBytes)
-		batch.receipt.elsewhere = append(batch.receipt.elsewhere, delivery)
+		delivery, _ := p.lanes[to].push(&event, isPinned, costOf(&event), p.options.BatchBytes)
+		batch.receipt.movedTo = append(batch.receipt.movedTo, delivery)
 	}
 	close(batch.receipt.settled)
 	return nil

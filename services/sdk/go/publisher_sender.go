@@ -1,3 +1,5 @@
+// Runs a publisher's sender goroutine, which reconnects and fails over between regions.
+
 package meridian
 
 import (
@@ -16,40 +18,40 @@ import (
 )
 
 const (
-	regionPatience = 10 * time.Second
-	// After so many refusals in a row that waiting may heal, another node of the region is asked to pass batches on.
-	enoughRefusals = 8
+	regionFailoverTimeout = 10 * time.Second
+	// Number of consecutive retryable rejections after which the publisher switches to another node of the region.
+	maxRetryableErrors = 8
 )
 
-// run sends what there is, over one connection after the other, until the publisher ends.
+// run is the sender goroutine. It sends batches, reconnecting as needed, until the publisher stops.
 func (p *Publisher) run() {
 	defer close(p.ended)
 	defer func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if p.failed == nil && p.open > 0 && !p.isClosing {
-			slog.Error("the client was closed while its publisher had unacknowledged events", "stream", p.stream.GetStream(), "events", p.open)
+		if p.failed == nil && p.pending > 0 && !p.isClosing {
+			slog.Error("the client was closed while its publisher had unacknowledged events", "stream", p.stream.GetStream(), "events", p.pending)
 		}
-		why := ErrPublisherClosed
-		if p.trouble != nil {
-			why = fmt.Errorf("%w (last error: %w)", why, p.trouble)
+		cause := ErrPublisherClosed
+		if p.lastErr != nil {
+			cause = fmt.Errorf("%w (last error: %w)", cause, p.lastErr)
 		}
-		p.failAll(time.Now(), why)
+		p.failAll(time.Now(), cause)
 	}()
-	// That of the first node that answers.
+	// The publisher stays in the region of the first node that responds.
 	region := ""
 	wait, lostSince := backoff{}, time.Time{}
-	for p.untilWork() {
-		node, shown := p.client.nodes.useIn(region), p.client.key.shown()
-		hasAnswered, where, err := false, "", error(nil)
-		if where, err = p.client.regionOf(p.ctx, node); err == nil {
+	for p.waitForWork() {
+		node, sentKey := p.client.nodes.pickInRegion(region), p.client.key.current()
+		hasResponse, nodeRegion, err := false, "", error(nil)
+		if nodeRegion, err = p.client.regionOf(p.ctx, node); err == nil {
 			if region == "" {
-				region = where
+				region = nodeRegion
 			}
-			if where != region {
+			if nodeRegion != region {
 				continue
 			}
-			hasAnswered, err = p.sendTo(node)
+			hasResponse, err = p.sendTo(node)
 		}
 		p.mu.Lock()
 		p.onDisconnected()
@@ -57,43 +59,43 @@ func (p *Publisher) run() {
 		if p.ctx.Err() != nil {
 			return
 		}
-		last := p.client.judge(node, errorOf(err, nil), shown)
-		if barred := p.client.nodes.shutOut(); barred != nil {
-			last = barred
+		last := p.client.handleError(node, errorOf(err, nil), sentKey)
+		if trustErr := p.client.nodes.trustError(); trustErr != nil {
+			last = trustErr
 		}
 		p.mu.Lock()
-		p.trouble = last
-		if !last.isPassing() || p.client.nodes.shutOut() != nil {
-			// Somebody has to do something about it; then it goes on.
-			p.failOpen(time.Now(), last)
+		p.lastErr = last
+		if !last.isRetryable() || p.client.nodes.trustError() != nil {
+			// Retrying cannot fix this error. Fail the pending events, but keep the publisher usable.
+			p.failPending(time.Now(), last)
 		}
-		p.onTime(time.Now())
+		p.checkProgress(time.Now())
 		p.mu.Unlock()
-		if hasAnswered {
+		if hasResponse {
 			wait, lostSince = backoff{}, time.Time{}
 		} else if lostSince.IsZero() {
 			lostSince = time.Now()
 		}
-		if !lostSince.IsZero() && time.Since(lostSince) >= p.patience {
+		if !lostSince.IsZero() && time.Since(lostSince) >= p.failoverTimeout {
 			if other, found := p.otherRegion(region); found {
 				region, lostSince = other, time.Time{}
 				p.mu.Lock()
-				p.turnTo(&turn{partitions: p.chosenOf, why: last, repeats: p.options.RepeatElsewhere})
-				p.regroup(time.Now())
+				p.startSwitch(&logSwitch{partitions: p.keyPartitions, cause: last, republish: p.options.RepeatElsewhere})
+				p.repartition(time.Now())
 				p.mu.Unlock()
 				continue
 			}
 		}
-		if !hasAnswered {
+		if !hasResponse {
 			sleep(p.ctx, max(wait.next(), last.RetryAfter))
 		}
 	}
 }
 
-// otherRegion finds one of which a node answers.
+// otherRegion returns another region that has a reachable node.
 func (p *Publisher) otherRegion(lost string) (string, bool) {
-	for _, node := range p.client.nodes.beyond(lost) {
-		if _, err := p.client.ask(p.ctx, node); err != nil {
+	for _, node := range p.client.nodes.outsideRegion(lost) {
+		if _, err := p.client.fetchTopology(p.ctx, node); err != nil {
 			continue
 		}
 		if region, _ := p.client.nodes.regionOf(node); region != lost {
@@ -103,160 +105,160 @@ func (p *Publisher) otherRegion(lost string) (string, bool) {
 	return "", false
 }
 
-// untilWork waits for something to send. False: the publisher has ended.
-func (p *Publisher) untilWork() bool {
+// waitForWork waits until events are pending. It returns false if the publisher has stopped.
+func (p *Publisher) waitForWork() bool {
 	for {
 		p.mu.Lock()
-		hasWork := p.open > 0
+		hasWork := p.pending > 0
 		p.mu.Unlock()
 		if hasWork && p.ctx.Err() == nil {
 			return true
 		}
 		select {
-		case <-p.news:
+		case <-p.wakeup:
 		case <-p.ctx.Done():
 			return false
 		}
 	}
 }
 
-type batches = grpc.BidiStreamingClient[meridianv1.PublishBatchesRequest, meridianv1.PublishBatchesResponse]
+type publishStream = grpc.BidiStreamingClient[meridianv1.PublishBatchesRequest, meridianv1.PublishBatchesResponse]
 
-// sendTo sends and takes answers until the connection breaks. True: it was of use.
+// sendTo publishes through one node until the connection breaks. It returns true if the node sent any response.
 func (p *Publisher) sendTo(node *node) (bool, error) {
-	// A connection of its own: single calls do not wait behind its batches.
-	connection, err := p.client.dialled(node.place, window)
+	// Use a dedicated connection, so that unary calls do not wait behind batches.
+	connection, err := p.client.newConnection(node.endpoint, windowBytes)
 	if err != nil {
 		return false, err
 	}
 	defer connection.Close()
-	ctx, giveUp := context.WithCancelCause(p.ctx)
-	defer giveUp(nil)
+	ctx, abort := context.WithCancelCause(p.ctx)
+	defer abort(nil)
 	p.mu.Lock()
-	p.answered, p.unhelped = time.Now(), 0
+	p.lastResponseAt, p.retryableErrors = time.Now(), 0
 	p.mu.Unlock()
-	watch := p.client.watch(ctx, connection, p.heard, giveUp)
-	defer watch.Stop()
+	watchdog := p.client.startWatchdog(ctx, connection, p.lastActivity, abort)
+	defer watchdog.Stop()
 	stream, err := meridianv1.NewEventServiceClient(connection).PublishBatches(ctx)
 	if err != nil {
-		if errors.Is(context.Cause(ctx), errSilent) {
-			err = errSilent
+		if errors.Is(context.Cause(ctx), errUnresponsive) {
+			err = errUnresponsive
 		}
 		return false, err
 	}
-	hasAnswered, broke := false, make(chan error, 1)
+	hasResponse, recvErr := false, make(chan error, 1)
 	go func() {
 		for {
-			answer, err := stream.Recv()
+			response, err := stream.Recv()
 			if err != nil {
 				if err == io.EOF {
 					err = &Error{Reason: ReasonUnreachable, Message: "the node closed the connection", Code: codes.Unavailable}
 				}
-				broke <- errorOf(err, stream.Trailer())
+				recvErr <- errorOf(err, stream.Trailer())
 				return
 			}
-			if !hasAnswered {
-				hasAnswered = true
-				p.client.worked(node)
+			if !hasResponse {
+				hasResponse = true
+				p.client.recordSuccess(node)
 			}
 			p.mu.Lock()
-			p.onAnswer(time.Now(), answer)
+			p.onResponse(time.Now(), response)
 			p.mu.Unlock()
-			p.tell()
+			p.wakeSender()
 		}
 	}()
-	err = p.send(ctx, stream, broke)
+	err = p.send(ctx, stream, recvErr)
 	cause := context.Cause(ctx)
-	giveUp(nil)
+	abort(nil)
 	if err == nil {
-		err = <-broke
+		err = <-recvErr
 	} else {
-		// Whoever receives has ended before others look at what it counted.
-		<-broke
+		// Wait for the receiving goroutine to exit before reading hasResponse.
+		<-recvErr
 	}
-	if errors.Is(cause, errSilent) {
-		err = errSilent
+	if errors.Is(cause, errUnresponsive) {
+		err = errUnresponsive
 	}
-	return hasAnswered, err
+	return hasResponse, err
 }
 
-// heard is when the node last answered, or now where nothing is expected of it.
-func (p *Publisher) heard() time.Time {
+// lastActivity returns the time of the node's last response, or the current time if no request is in flight.
+func (p *Publisher) lastActivity() time.Time {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(p.attempts) == 0 {
 		return time.Now()
 	}
-	return p.answered
+	return p.lastResponseAt
 }
 
-// send sends batches as they are ready. It ends without an error where whoever receives has one, which is left in `broke`.
-func (p *Publisher) send(ctx context.Context, stream batches, broke chan error) error {
-	var room bytes.Buffer
+// send sends batches as they become ready. It returns nil if the receiving goroutine has failed, and leaves that error in recvErr.
+func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan error) error {
+	var scratch bytes.Buffer
 	for {
-		if len(broke) > 0 || ctx.Err() != nil {
+		if len(recvErr) > 0 || ctx.Err() != nil {
 			return nil
 		}
 		now := time.Now()
 		p.mu.Lock()
-		if p.onTime(now) {
+		if p.checkProgress(now) {
 			p.mu.Unlock()
-			// Whatever else it answers.
-			return errSilent
+			// Reconnect, even if the node still answers other calls.
+			return errUnresponsive
 		}
-		if p.wantsSession() {
+		if p.needsSession() {
 			p.mu.Unlock()
 			if err := p.fetchSession(ctx); err != nil {
 				return err
 			}
 			continue
 		}
-		if p.unhelped >= enoughRefusals && len(p.attempts) == 0 {
-			last := unhelpful(p.trouble)
+		if p.retryableErrors >= maxRetryableErrors && len(p.attempts) == 0 {
+			last := asRetryable(p.lastErr)
 			p.mu.Unlock()
 			return last
 		}
 		request, batch, producer := p.nextRequest(now)
-		wakesAt := p.wakesAt(now)
+		nextWakeup := p.nextWakeup(now)
 		p.mu.Unlock()
 		if request == nil {
-			timer := time.NewTimer(time.Until(wakesAt))
+			timer := time.NewTimer(time.Until(nextWakeup))
 			select {
-			case <-p.news:
+			case <-p.wakeup:
 			case <-timer.C:
 			case <-ctx.Done():
-			case err := <-broke:
-				broke <- err
+			case err := <-recvErr:
+				recvErr <- err
 			}
 			timer.Stop()
 			continue
 		}
 		if request.Batch == nil {
-			encoded, err := batch.batch(p.options.Codec, producer, &room)
+			encoded, err := batch.batch(p.options.Codec, producer, &scratch)
 			if err != nil {
 				return err
 			}
 			request.Batch = encoded
 			p.mu.Lock()
-			batch.encoded, batch.gathered = encoded, nil
+			batch.encoded, batch.data = encoded, nil
 			p.mu.Unlock()
 		}
-		// An error of Send is told by Recv.
+		// If Send fails, Recv returns the error.
 		if stream.Send(request) != nil {
 			return nil
 		}
 	}
 }
 
-// unhelpful is why another node is asked. What this one refused in doubt need not be final, however it sounds.
-func unhelpful(last error) *Error {
-	why := *errorOf(last, nil)
-	why.Code = codes.Unavailable
-	return &why
+// asRetryable returns a retryable copy of an error, so that another node is tried. A sequence error from one node may not be final.
+func asRetryable(last error) *Error {
+	cause := *errorOf(last, nil)
+	cause.Code = codes.Unavailable
+	return &cause
 }
 
 func (p *Publisher) fetchSession(ctx context.Context) error {
-	answer, err := meridianv1.NewEventServiceClient(p.client).InitProducer(ctx, &meridianv1.InitProducerRequest{Tenant: p.stream.GetTenant()})
+	response, err := meridianv1.NewEventServiceClient(p.client).InitProducer(ctx, &meridianv1.InitProducerRequest{Tenant: p.stream.GetTenant()})
 	if err != nil {
 		return err
 	}
@@ -266,6 +268,6 @@ func (p *Publisher) fetchSession(ctx context.Context) error {
 	if p.current != nil {
 		generation = p.current.generation + 1
 	}
-	p.current = &session{id: answer.GetId(), epoch: int16(answer.GetEpoch()), generation: generation}
+	p.current = &session{id: response.GetId(), epoch: int16(response.GetEpoch()), generation: generation}
 	return nil
 }

@@ -19,7 +19,7 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// fakeNode keeps sequences and lanes as the protocol says, in memory, and misbehaves by its seed.
+// fakeNode is an in-memory node that checks producer sequence numbers and stores events. It injects faults from a random seed.
 type fakeNode struct {
 	meridianv1.UnimplementedEventServiceServer
 	meridianv1.UnimplementedStreamServiceServer
@@ -29,19 +29,19 @@ type fakeNode struct {
 	mu         sync.Mutex
 	random     *rand.Rand
 	partitions uint32
-	// The stream has more after so many batches.
-	growsAfter, batches int
-	producers           int64
-	lanes               map[uint32]*fakeLane
-	region              string
-	// It does what it is told.
-	isCalm bool
-	// It takes batches, and answers none.
-	isSilent, hasTaken atomic.Bool
-	// Another region has all events after so many questions who has them.
-	awaited, mirroredAfter int
-	// It takes one more, and starts again without a memory of its producers.
-	restarts atomic.Bool
+	// The stream gains two partitions after addPartitionsAfter batches.
+	addPartitionsAfter, batches int
+	producers                   int64
+	lanes                       map[uint32]*fakeLane
+	region                      string
+	// Disables random faults.
+	isReliable bool
+	// With dropsResponses, the node stores batches without responding, and sets hasReceived.
+	dropsResponses, hasReceived atomic.Bool
+	// AwaitDurable reports a second region after mirroredAfter calls.
+	awaitCalls, mirroredAfter int
+	// If set, the node stores one more batch, then disconnects and forgets its producers.
+	restartAfterNext atomic.Bool
 }
 
 type fakeLane struct {
@@ -72,10 +72,10 @@ func (n *fakeNode) GetTopology(context.Context, *meridianv1.GetTopologyRequest) 
 func (n *fakeNode) AwaitDurable(_ context.Context, request *meridianv1.AwaitDurableRequest) (*meridianv1.AwaitDurableResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.awaited++
+	n.awaitCalls++
 	position := request.GetPosition()
 	position.Regions = []string{"us"}
-	if n.awaited > n.mirroredAfter {
+	if n.awaitCalls > n.mirroredAfter {
 		position.Regions = append(position.Regions, "eu")
 	}
 	return &meridianv1.AwaitDurableResponse{Position: position}, nil
@@ -95,29 +95,29 @@ func (n *fakeNode) PublishBatches(stream grpc.BidiStreamingServer[meridianv1.Pub
 			return err
 		}
 		n.mu.Lock()
-		answer := n.take(request)
-		breaks := n.happens(40)
+		response := n.appendBatch(request)
+		breaks := n.injectFault(40)
 		n.mu.Unlock()
-		if n.restarts.Swap(false) {
-			n.forget()
+		if n.restartAfterNext.Swap(false) {
+			n.forgetProducers()
 			breaks = true
 		}
-		if n.isSilent.Load() {
-			n.hasTaken.Store(true)
+		if n.dropsResponses.Load() {
+			n.hasReceived.Store(true)
 			continue
 		}
 		if breaks {
-			return status.Error(codes.Unavailable, "the wire is cut")
+			return status.Error(codes.Unavailable, "injected connection failure")
 		}
-		if err := stream.Send(answer); err != nil {
+		if err := stream.Send(response); err != nil {
 			return err
 		}
 	}
 }
 
-func (n *fakeNode) happens(onceIn int) bool { return !n.isCalm && n.random.IntN(onceIn) == 0 }
+func (n *fakeNode) injectFault(onceIn int) bool { return !n.isReliable && n.random.IntN(onceIn) == 0 }
 
-func (n *fakeNode) forget() {
+func (n *fakeNode) forgetProducers() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, lane := range n.lanes {
@@ -135,75 +135,75 @@ func (n *fakeNode) stored() int {
 	return count
 }
 
-func (n *fakeNode) take(request *meridianv1.PublishBatchesRequest) *meridianv1.PublishBatchesResponse {
-	if n.batches++; n.batches == n.growsAfter {
+func (n *fakeNode) appendBatch(request *meridianv1.PublishBatchesRequest) *meridianv1.PublishBatchesResponse {
+	if n.batches++; n.batches == n.addPartitionsAfter {
 		n.partitions += 2
 	}
-	answer := &meridianv1.PublishBatchesResponse{RequestId: request.GetRequestId(), Partitions: n.partitions}
-	refuse := func(reason string, code codes.Code) *meridianv1.PublishBatchesResponse {
+	response := &meridianv1.PublishBatchesResponse{RequestId: request.GetRequestId(), Partitions: n.partitions}
+	reject := func(reason string, code codes.Code) *meridianv1.PublishBatchesResponse {
 		metadata := map[string]string{"partitions": strconv.Itoa(int(n.partitions))}
-		answer.Result = &meridianv1.PublishBatchesResponse_Error{Error: &meridianv1.Error{Reason: reason, Code: uint32(code), Metadata: metadata}}
-		return answer
+		response.Result = &meridianv1.PublishBatchesResponse_Error{Error: &meridianv1.Error{Reason: reason, Code: uint32(code), Metadata: metadata}}
+		return response
 	}
-	if n.happens(30) {
-		return refuse(ReasonOverloaded, codes.ResourceExhausted)
+	if n.injectFault(30) {
+		return reject(ReasonOverloaded, codes.ResourceExhausted)
 	}
 	lane := n.lanes[request.GetPartition()]
 	if lane == nil {
 		lane = &fakeLane{known: map[int64][]fakeBatch{}}
 		n.lanes[request.GetPartition()] = lane
 	}
-	events, err := all(request.GetBatch())
+	events, err := decodeEvents(request.GetBatch())
 	if err != nil {
-		return refuse(ReasonBadBatch, codes.InvalidArgument)
+		return reject(ReasonBadBatch, codes.InvalidArgument)
 	}
-	var of producer
-	of.id, of.sequence = producerOf(request.GetBatch())
-	known := lane.known[of.id]
+	var sender producer
+	sender.id, sender.sequence = producerOf(request.GetBatch())
+	known := lane.known[sender.id]
 	publish := func(at fakeBatch, isDuplicate bool) *meridianv1.PublishBatchesResponse {
 		position := &meridianv1.Position{
 			Lane: &meridianv1.Lane{StreamId: 1, Partition: request.GetPartition()}, Offset: at.first,
-			// It is the only region.
+			// The fake cluster has only one region.
 			Regions: []string{"us"}, MissingRegions: max(request.GetDurability().GetRegions(), 1) - 1,
 		}
-		answer.Result = &meridianv1.PublishBatchesResponse_Published{
+		response.Result = &meridianv1.PublishBatchesResponse_Published{
 			Published: &meridianv1.PublishedBatch{First: position, Events: uint32(len(events)), Duplicate: isDuplicate}}
-		return answer
+		return response
 	}
-	if at := slices.IndexFunc(known, func(batch fakeBatch) bool { return batch.sequence == of.sequence }); at >= 0 {
+	if at := slices.IndexFunc(known, func(batch fakeBatch) bool { return batch.sequence == sender.sequence }); at >= 0 {
 		return publish(known[at], true)
 	}
 	if request.GetPartitions() != 0 && request.GetPartitions() < n.partitions {
-		return refuse(ReasonPartitionsChanged, codes.FailedPrecondition)
+		return reject(ReasonPartitionsChanged, codes.FailedPrecondition)
 	}
-	if len(known) == 0 && of.sequence != 0 {
-		return refuse(ReasonProducerExpired, codes.FailedPrecondition)
+	if len(known) == 0 && sender.sequence != 0 {
+		return reject(ReasonProducerExpired, codes.FailedPrecondition)
 	}
 	next := int32(0)
 	if len(known) > 0 {
 		next = known[len(known)-1].next
 	}
-	if of.sequence != next {
-		return refuse(ReasonOutOfSequence, codes.FailedPrecondition)
+	if sender.sequence != next {
+		return reject(ReasonOutOfSequence, codes.FailedPrecondition)
 	}
-	stored := fakeBatch{sequence: of.sequence, next: next + int32(len(events)), first: uint64(len(lane.events))}
+	stored := fakeBatch{sequence: sender.sequence, next: next + int32(len(events)), first: uint64(len(lane.events))}
 	lane.events = append(lane.events, events...)
-	lane.known[of.id] = append(known, stored)[max(0, len(known)+1-batchesUnderWay):]
+	lane.known[sender.id] = append(known, stored)[max(0, len(known)+1-maxInFlightBatches):]
 	return publish(stored, false)
 }
 
 func newFakeNode(seed uint64) *fakeNode {
-	return &fakeNode{partitions: 3, growsAfter: 40, random: rand.New(rand.NewPCG(seed, 0)), lanes: map[uint32]*fakeLane{}}
+	return &fakeNode{partitions: 3, addPartitionsAfter: 40, random: rand.New(rand.NewPCG(seed, 0)), lanes: map[uint32]*fakeLane{}}
 }
 
-// newCalmNode does all that it is asked for.
-func newCalmNode(partitions uint32, region string) *fakeNode {
+// newReliableNode returns a fake node that injects no faults.
+func newReliableNode(partitions uint32, region string) *fakeNode {
 	node := newFakeNode(0)
-	node.partitions, node.growsAfter, node.region, node.isCalm = partitions, 0, region, true
+	node.partitions, node.addPartitionsAfter, node.region, node.isReliable = partitions, 0, region, true
 	return node
 }
 
-// serve gives the node's address, and what stops it.
+// serve starts the node, and returns its endpoint and a function that stops it.
 func (n *fakeNode) serve(t *testing.T) (string, func()) {
 	t.Helper()
 	return n.serveAt(t, "127.0.0.1:0")
@@ -225,7 +225,7 @@ func (n *fakeNode) serveAt(t *testing.T, address string) (string, func()) {
 	return "http://" + listener.Addr().String(), server.Stop
 }
 
-func connected(t *testing.T, settings Settings) *Client {
+func mustConnect(t *testing.T, settings Settings) *Client {
 	t.Helper()
 	client, err := Connect(t.Context(), settings)
 	if err != nil {
@@ -235,9 +235,9 @@ func connected(t *testing.T, settings Settings) *Client {
 	return client
 }
 
-// Whatever answers are lost, refused or late, and though the stream grows on the way: each event is stored once, where its
-// acknowledgement says, and those of a key in their order.
-func TestOnceAndInOrder(t *testing.T) {
+// Despite lost responses, rejections and a partition increase, each event is stored once, at its acknowledged position, and in order for
+// its key.
+func TestPublishesOnceAndInOrder(t *testing.T) {
 	const count, keys = 3000, 23
 	for seed := range uint64(6) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
@@ -246,7 +246,7 @@ func TestOnceAndInOrder(t *testing.T) {
 			defer cancel()
 			node := newFakeNode(seed)
 			endpoint, _ := node.serve(t)
-			client := connected(t, Settings{Endpoints: []string{endpoint}})
+			client := mustConnect(t, Settings{Endpoints: []string{endpoint}})
 			publisher, err := client.NewPublisher(ctx, "s", PublisherOptions{BatchBytes: 400})
 			if err != nil {
 				t.Fatal(err)
@@ -270,8 +270,8 @@ func TestOnceAndInOrder(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if there := node.lanes[ack.Lane.Partition].events[ack.Offset]; string(there.Value) != fmt.Sprint(n) {
-					t.Fatalf("event %d was acknowledged where %s is", n, there.Value)
+				if event := node.lanes[ack.Lane.Partition].events[ack.Offset]; string(event.Value) != fmt.Sprint(n) {
+					t.Fatalf("event %d was acknowledged where %s is", n, event.Value)
 				}
 			}
 			for partition, lane := range node.lanes {
@@ -287,8 +287,8 @@ func TestOnceAndInOrder(t *testing.T) {
 			if len(node.lanes) != 5 {
 				t.Errorf("%d partitions were used", len(node.lanes))
 			}
-			if err := publisher.memory.Acquire(ctx, defaultMemory); err != nil {
-				t.Errorf("memory is lost: %v", err)
+			if err := publisher.memory.Acquire(ctx, defaultMemoryBytes); err != nil {
+				t.Errorf("memory was not released: %v", err)
 			}
 		})
 	}

@@ -20,50 +20,48 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// fakeQueue is a node with one stream and one work queue, which leases events as the protocol says. Its network is in memory, so that time can
-// be the test's.
+// fakeQueue is a fake node with one stream and one work queue. It uses an in-memory network, so tests can run on a fake clock.
 type fakeQueue struct {
 	*fakeNode
 	meridianv1.UnimplementedQueueServiceServer
 
-	// The node's lock is for all of this too.
+	// fakeNode.mu also guards the fields below.
 	changed  chan struct{}
 	settings *meridianv1.QueueSettings
-	events   map[lanePlace][]*fakeQueued
+	events   map[laneKey][]*fakeQueuedEvent
 	leases   int
 	dead     [][]byte
-	// What calls were told that had dead letters be tried anew.
+	// Number of redriven events for each call ID.
 	redrives map[string]uint32
-	// How many calls there were, and what was said of each event, in words.
+	// Call counters, and a textual log of each event's settlements.
 	receives, settles int
-	heard             map[string][]string
-	// Refuses all calls of the queue; and loses the answers to so many settlements and redrives.
-	refusal error
-	loses   int
-	// The last request for events.
-	lastReceive *meridianv1.ReceiveRequest
-	// It does not wait for events.
-	isHasty bool
+	outcomes          map[string][]string
+	// If rejection is set, Receive and Settle fail with it. responsesToDrop is the number of Settle and Redrive responses to lose.
+	rejection       error
+	responsesToDrop int
+	lastReceive     *meridianv1.ReceiveRequest
+	// Makes Receive return immediately, even without events.
+	skipsLongPoll bool
 }
 
-type fakeQueued struct {
+type fakeQueuedEvent struct {
 	event  *Event
 	lane   *meridianv1.Lane
 	offset uint64
-	// Of the worker that has it; empty: nobody.
-	lease  string
-	until  time.Time
-	tries  uint32
-	isOver bool
+	// ID of the current lease, or empty if the event is not leased.
+	lease      string
+	until      time.Time
+	tries      uint32
+	isFinished bool
 }
 
-// inQueue runs a test with a queue on a stream of so many partitions, by its own time. Each call of connect makes another process's client.
-func inQueue(t *testing.T, partitions uint32, run func(t *testing.T, queue *fakeQueue, connect func() *Client)) {
+// withFakeQueue runs a test against a fakeQueue, on a fake clock. Each call of connect creates a separate client.
+func withFakeQueue(t *testing.T, partitions uint32, run func(t *testing.T, queue *fakeQueue, connect func() *Client)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		queue := &fakeQueue{
-			fakeNode: newCalmNode(partitions, ""), changed: make(chan struct{}), settings: &meridianv1.QueueSettings{},
-			events: map[lanePlace][]*fakeQueued{}, redrives: map[string]uint32{}, heard: map[string][]string{},
+			fakeNode: newReliableNode(partitions, ""), changed: make(chan struct{}), settings: &meridianv1.QueueSettings{},
+			events: map[laneKey][]*fakeQueuedEvent{}, redrives: map[string]uint32{}, outcomes: map[string][]string{},
 		}
 		listener := bufconn.Listen(1 << 20)
 		server := grpc.NewServer()
@@ -86,8 +84,8 @@ func inQueue(t *testing.T, partitions uint32, run func(t *testing.T, queue *fake
 	})
 }
 
-// has changes the queue, and tells who waits.
-func (q *fakeQueue) has(change func()) {
+// update changes the queue under its lock and wakes waiting calls.
+func (q *fakeQueue) update(change func()) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	change()
@@ -97,7 +95,7 @@ func (q *fakeQueue) has(change func()) {
 
 // add stores events as a publisher does.
 func (q *fakeQueue) add(values ...string) {
-	q.has(func() {
+	q.update(func() {
 		lane := q.lanes[0]
 		if lane == nil {
 			lane = &fakeLane{known: map[int64][]fakeBatch{}}
@@ -114,7 +112,7 @@ func (q *fakeQueue) CreateStream(_ context.Context, request *meridianv1.CreateSt
 }
 
 func (q *fakeQueue) PutQueue(_ context.Context, request *meridianv1.PutQueueRequest) (*meridianv1.PutQueueResponse, error) {
-	q.has(func() { q.settings = request.GetSettings() })
+	q.update(func() { q.settings = request.GetSettings() })
 	return &meridianv1.PutQueueResponse{Settings: request.GetSettings()}, nil
 }
 
@@ -125,19 +123,19 @@ func (q *fakeQueue) Receive(ctx context.Context, request *meridianv1.ReceiveRequ
 	q.receives++
 	q.lastReceive = request
 	for {
-		if q.refusal != nil {
-			return nil, q.refusal
+		if q.rejection != nil {
+			return nil, q.rejection
 		}
-		given := q.lease(int(max(request.GetMaxEvents(), 1)))
+		leased := q.lease(int(max(request.GetMaxEvents(), 1)))
 		left := time.Until(until)
-		if len(given) > 0 || left <= 0 || q.isHasty {
-			return &meridianv1.ReceiveResponse{Events: given, Region: "us"}, nil
+		if len(leased) > 0 || left <= 0 || q.skipsLongPoll {
+			return &meridianv1.ReceiveResponse{Events: leased, Region: "us"}, nil
 		}
 		changed := q.changed
 		q.mu.Unlock()
 		select {
 		case <-changed:
-		// Time alone brings events too.
+		// Poll, because expired leases and retry delays also make events available.
 		case <-time.After(min(left, 100*time.Millisecond)):
 		case <-ctx.Done():
 		}
@@ -148,30 +146,30 @@ func (q *fakeQueue) Receive(ctx context.Context, request *meridianv1.ReceiveRequ
 	}
 }
 
-// lease gives a worker what is free.
-func (q *fakeQueue) lease(most int) []*meridianv1.LeasedEvent {
-	var all []*fakeQueued
+// lease leases up to limit available events.
+func (q *fakeQueue) lease(limit int) []*meridianv1.LeasedEvent {
+	var all []*fakeQueuedEvent
 	for partition, lane := range q.lanes {
-		place := lanePlace{Origin{}, partition}
-		for offset := len(q.events[place]); offset < len(lane.events); offset++ {
+		laneID := laneKey{Origin{}, partition}
+		for offset := len(q.events[laneID]); offset < len(lane.events); offset++ {
 			where := &meridianv1.Lane{StreamId: 1, Partition: partition}
-			q.events[place] = append(q.events[place], &fakeQueued{event: &lane.events[offset], lane: where, offset: uint64(offset)})
+			q.events[laneID] = append(q.events[laneID], &fakeQueuedEvent{event: &lane.events[offset], lane: where, offset: uint64(offset)})
 		}
-		all = append(all, q.events[place]...)
+		all = append(all, q.events[laneID]...)
 	}
-	slices.SortFunc(all, func(a, b *fakeQueued) int {
+	slices.SortFunc(all, func(a, b *fakeQueuedEvent) int {
 		return cmp.Or(cmp.Compare(a.offset, b.offset), cmp.Compare(a.lane.GetPartition(), b.lane.GetPartition()))
 	})
 	length := time.Duration(cmp.Or(q.settings.GetLeaseMs(), 30_000)) * time.Millisecond
-	var given []*meridianv1.LeasedEvent
+	var leased []*meridianv1.LeasedEvent
 	held := map[string]bool{}
 	for _, queued := range all {
 		key := string(queued.event.Key)
 		isBehind := q.settings.GetOrderedByKey() && queued.event.Key != nil && held[key]
-		if !queued.isOver {
+		if !queued.isFinished {
 			held[key] = true
 		}
-		if queued.isOver || isBehind || time.Now().Before(queued.until) || len(given) == most {
+		if queued.isFinished || isBehind || time.Now().Before(queued.until) || len(leased) == limit {
 			continue
 		}
 		q.leases++
@@ -180,45 +178,45 @@ func (q *fakeQueue) lease(most int) []*meridianv1.LeasedEvent {
 		for _, header := range queued.event.Headers {
 			event.Headers = append(event.Headers, &meridianv1.Header{Key: header.Key, Value: header.Value})
 		}
-		given = append(given, &meridianv1.LeasedEvent{
+		leased = append(leased, &meridianv1.LeasedEvent{
 			Lease: []byte(queued.lease), Lane: queued.lane, Event: event, Tries: queued.tries,
-			// Some of it is over already.
+			// Part of the lease has already elapsed.
 			LeaseMs: uint64(length.Milliseconds()) - 1,
 		})
 	}
-	return given
+	return leased
 }
 
 func (q *fakeQueue) Settle(_ context.Context, request *meridianv1.SettleRequest) (*meridianv1.SettleResponse, error) {
-	answer := &meridianv1.SettleResponse{}
+	response := &meridianv1.SettleResponse{}
 	var failure error
-	q.has(func() {
+	q.update(func() {
 		q.settles++
-		if failure = q.refusal; failure != nil {
+		if failure = q.rejection; failure != nil {
 			return
 		}
 		for _, settlement := range request.GetSettlements() {
 			if more, ok := settlement.GetOutcome().(*meridianv1.Settlement_ExtendMs); ok && more.ExtendMs < 1000 {
-				failure = refused(ReasonInvalidArgument, codes.InvalidArgument)
+				failure = statusError(ReasonInvalidArgument, codes.InvalidArgument)
 				return
 			}
-			said := &meridianv1.SettledLease{}
+			result := &meridianv1.SettledLease{}
 			if !q.settle(settlement) {
-				said.Error = &meridianv1.Error{Reason: string(ReasonLeaseLost)}
+				result.Error = &meridianv1.Error{Reason: string(ReasonLeaseLost)}
 			}
-			answer.Leases = append(answer.Leases, said)
+			response.Leases = append(response.Leases, result)
 		}
-		if q.loses > 0 {
-			q.loses--
-			failure = errSilent.GRPCStatus().Err()
+		if q.responsesToDrop > 0 {
+			q.responsesToDrop--
+			failure = errUnresponsive.GRPCStatus().Err()
 		}
 	})
-	return answer, failure
+	return response, failure
 }
 
-// settle is false where the lease is over.
+// settle applies one settlement. It returns false if the lease has expired.
 func (q *fakeQueue) settle(settlement *meridianv1.Settlement) bool {
-	var queued *fakeQueued
+	var queued *fakeQueuedEvent
 	for _, events := range q.events {
 		for _, event := range events {
 			if event.lease == string(settlement.GetLease()) && time.Now().Before(event.until) {
@@ -230,74 +228,74 @@ func (q *fakeQueue) settle(settlement *meridianv1.Settlement) bool {
 		return false
 	}
 	value := string(queued.event.Value)
-	hears := func(format string, words ...any) {
-		q.heard[value] = append(q.heard[value], fmt.Sprintf(format, words...))
+	recordOutcome := func(format string, words ...any) {
+		q.outcomes[value] = append(q.outcomes[value], fmt.Sprintf(format, words...))
 	}
-	dies := func() {
-		queued.isOver = true
+	deadLetter := func() {
+		queued.isFinished = true
 		q.dead = append(q.dead, queued.event.Value)
 	}
 	switch outcome := settlement.GetOutcome().(type) {
 	case *meridianv1.Settlement_Done:
-		hears("done")
-		queued.isOver = true
+		recordOutcome("done")
+		queued.isFinished = true
 	case *meridianv1.Settlement_ExtendMs:
-		hears("extend %d", outcome.ExtendMs)
+		recordOutcome("extend %d", outcome.ExtendMs)
 		queued.until = time.Now().Add(time.Duration(outcome.ExtendMs) * time.Millisecond)
 		return true
 	case *meridianv1.Settlement_Reject:
-		hears("reject %s", outcome.Reject)
-		dies()
+		recordOutcome("reject %s", outcome.Reject)
+		deadLetter()
 	case *meridianv1.Settlement_GiveBack:
 		back := outcome.GiveBack
 		wait := cmp.Or(q.settings.GetRetryAfterMs(), 1000) << (queued.tries - 1)
 		if back.DelayMs != nil {
 			wait = back.GetDelayMs()
 		}
-		hears("back %d %s", wait, back.GetReason())
+		recordOutcome("back %d %s", wait, back.GetReason())
 		queued.until = time.Now().Add(time.Duration(wait) * time.Millisecond)
 		if back.GetUntried() {
 			queued.tries--
 		} else if queued.tries >= cmp.Or(q.settings.GetMaxTries(), 5) {
-			dies()
+			deadLetter()
 		}
 	}
 	queued.lease = ""
 	return true
 }
 
-// Redrive does nothing more for a call that comes again.
+// Redrive is idempotent for each call ID.
 func (q *fakeQueue) Redrive(_ context.Context, request *meridianv1.RedriveRequest) (*meridianv1.RedriveResponse, error) {
 	id := string(request.GetCallId())
-	answer := &meridianv1.RedriveResponse{}
+	response := &meridianv1.RedriveResponse{}
 	var failure error
-	q.has(func() {
+	q.update(func() {
 		if _, isKnown := q.redrives[id]; !isKnown {
 			count := len(q.dead)
-			if most := int(request.GetMaxEvents()); most > 0 {
-				count = min(count, most)
+			if limit := int(request.GetMaxEvents()); limit > 0 {
+				count = min(count, limit)
 			}
 			for _, events := range q.events {
 				for _, queued := range events {
-					isDriven := func(letter []byte) bool { return bytes.Equal(letter, queued.event.Value) }
+					isDriven := func(deadValue []byte) bool { return bytes.Equal(deadValue, queued.event.Value) }
 					if slices.ContainsFunc(q.dead[:count], isDriven) {
-						queued.isOver, queued.tries, queued.until = false, 0, time.Time{}
+						queued.isFinished, queued.tries, queued.until = false, 0, time.Time{}
 					}
 				}
 			}
 			q.dead = q.dead[count:]
 			q.redrives[id] = uint32(count)
 		}
-		answer.Redriven = q.redrives[id]
-		if q.loses > 0 {
-			q.loses--
-			failure = errSilent.GRPCStatus().Err()
+		response.Redriven = q.redrives[id]
+		if q.responsesToDrop > 0 {
+			q.responsesToDrop--
+			failure = errUnresponsive.GRPCStatus().Err()
 		}
 	})
-	return answer, failure
+	return response, failure
 }
 
-// Subscribe gives the dead letters, and ends.
+// Subscribe sends the dead letters, followed by a caught-up mark.
 func (q *fakeQueue) Subscribe(stream grpc.BidiStreamingServer[meridianv1.SubscribeRequest, meridianv1.SubscribeResponse]) error {
 	request, err := stream.Recv()
 	if err != nil {
@@ -307,29 +305,29 @@ func (q *fakeQueue) Subscribe(stream grpc.BidiStreamingServer[meridianv1.Subscri
 		return fmt.Errorf("only dead letters can be read here, and not %s", name)
 	}
 	q.mu.Lock()
-	var letters records
+	var deadLetters batchBuilder
 	for _, value := range q.dead {
-		letters.add(&Event{Value: value})
+		deadLetters.add(&Event{Value: value})
 	}
 	q.mu.Unlock()
-	at := position{stream: 2, next: map[lanePlace]uint64{}}
-	answers := []*meridianv1.SubscribeResponse{
-		{Response: &meridianv1.SubscribeResponse_Started{Started: &meridianv1.SubscribeStarted{StreamId: 2, Cursor: at.bytes()}}},
+	pos := position{stream: 2, next: map[laneKey]uint64{}}
+	responses := []*meridianv1.SubscribeResponse{
+		{Response: &meridianv1.SubscribeResponse_Started{Started: &meridianv1.SubscribeStarted{StreamId: 2, Cursor: pos.bytes()}}},
 	}
-	if letters.count > 0 {
-		batch, err := letters.batch(Uncompressed, noProducer, &bytes.Buffer{})
+	if deadLetters.count > 0 {
+		batch, err := deadLetters.batch(Uncompressed, noProducer, &bytes.Buffer{})
 		if err != nil {
 			return err
 		}
-		answers = append(answers, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Batch{Batch: &meridianv1.Batch{
-			Lane: &meridianv1.Lane{StreamId: 2}, Events: uint32(letters.count), Batch: batch,
+		responses = append(responses, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Batch{Batch: &meridianv1.Batch{
+			Lane: &meridianv1.Lane{StreamId: 2}, Events: uint32(deadLetters.count), Batch: batch,
 		}}})
-		at.next[lanePlace{}] = uint64(letters.count)
+		pos.next[laneKey{}] = uint64(deadLetters.count)
 	}
-	mark := &meridianv1.Mark{Cursor: at.bytes(), CaughtUp: true}
-	answers = append(answers, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Mark{Mark: mark}})
-	for _, answer := range answers {
-		if err := stream.Send(answer); err != nil {
+	mark := &meridianv1.Mark{Cursor: pos.bytes(), CaughtUp: true}
+	responses = append(responses, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Mark{Mark: mark}})
+	for _, response := range responses {
+		if err := stream.Send(response); err != nil {
 			return err
 		}
 	}

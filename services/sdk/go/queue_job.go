@@ -9,13 +9,13 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// What a queue's worker gives to its function, and what it makes of the function's error.
+// This file defines the job that a queue handler receives, and converts the handler's result to a settlement.
 
 const (
-	// Of a reason that the cluster keeps with an event.
-	reasonBytes = 1000
-	// The longest that a queue lets an event wait.
-	longestDelay = 15 * time.Minute
+	// Maximum length of the failure reason that the cluster stores with an event.
+	maxReasonBytes = 1000
+	// Maximum retry delay that a queue accepts.
+	maxRetryDelay = 15 * time.Minute
 )
 
 // Job is an event leased to a queue worker.
@@ -24,14 +24,14 @@ type Job struct {
 	// Tries is the number of this delivery attempt, starting at 1.
 	Tries uint32
 
-	takesLonger func(time.Duration)
+	extendDeadline func(time.Duration)
 }
 
 // Extend allows the handler to run for the given duration from now, even if that exceeds [WorkerOptions.MaxHandling].
 func (j *Job) Extend(duration time.Duration) {
-	// Nil in the tests of an application's function.
-	if j.takesLonger != nil {
-		j.takesLonger(duration)
+	// The callback is nil in jobs that an application's tests construct.
+	if j.extendDeadline != nil {
+		j.extendDeadline(duration)
 	}
 }
 
@@ -58,33 +58,33 @@ var (
 // RetryAfter wraps a handler's error so that the event is retried after the given delay (at most 15 min) instead of the queue's backoff.
 // It returns a non-nil error even if err is nil.
 func RetryAfter(err error, delay time.Duration) error {
-	return &judgedError{err: err, says: "retry requested", delay: min(max(delay, 0), longestDelay)}
+	return &outcomeError{err: err, fallbackMessage: "retry requested", delay: min(max(delay, 0), maxRetryDelay)}
 }
 
 // Reject wraps a handler's error so that the event moves to the dead-letter queue immediately, without retries. It returns a non-nil
 // error even if err is nil.
 func Reject(err error) error {
-	return &judgedError{err: err, says: "rejected", isRejected: true}
+	return &outcomeError{err: err, fallbackMessage: "rejected", isRejected: true}
 }
 
-// judgedError says what is to become of an event.
-type judgedError struct {
-	err        error
-	says       string
-	isRejected bool
-	delay      time.Duration
+// outcomeError wraps a handler's error with a retry delay or a rejection.
+type outcomeError struct {
+	err             error
+	fallbackMessage string
+	isRejected      bool
+	delay           time.Duration
 }
 
-func (e *judgedError) Error() string {
+func (e *outcomeError) Error() string {
 	if e.err == nil {
-		return e.says
+		return e.fallbackMessage
 	}
 	return e.err.Error()
 }
 
-func (e *judgedError) Unwrap() error { return e.err }
+func (e *outcomeError) Unwrap() error { return e.err }
 
-// outcomeOf is what the cluster is to hear of a function that returned this error.
+// outcomeOf converts a handler's result to a settlement.
 func outcomeOf(ctx context.Context, err error) *meridianv1.Settlement {
 	if err == nil {
 		return &meridianv1.Settlement{Outcome: &meridianv1.Settlement_Done{Done: true}}
@@ -93,14 +93,14 @@ func outcomeOf(ctx context.Context, err error) *meridianv1.Settlement {
 	if errors.Is(err, context.Canceled) && ctx.Err() != nil {
 		reason = context.Cause(ctx).Error()
 	}
-	reason = strings.ToValidUTF8(reason[:min(len(reason), reasonBytes)], "")
+	reason = strings.ToValidUTF8(reason[:min(len(reason), maxReasonBytes)], "")
 	back := &meridianv1.GiveBack{Reason: reason}
-	var judged *judgedError
-	if errors.As(err, &judged) {
-		if judged.isRejected {
+	var outcome *outcomeError
+	if errors.As(err, &outcome) {
+		if outcome.isRejected {
 			return &meridianv1.Settlement{Outcome: &meridianv1.Settlement_Reject{Reject: reason}}
 		}
-		delay := uint64(judged.delay.Milliseconds())
+		delay := uint64(outcome.delay.Milliseconds())
 		back.DelayMs = &delay
 	}
 	return &meridianv1.Settlement{Outcome: &meridianv1.Settlement_GiveBack{GiveBack: back}}

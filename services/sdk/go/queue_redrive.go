@@ -15,7 +15,7 @@ func (c *Client) Redrive(ctx context.Context, stream, queue string, maxEvents ui
 	if err != nil {
 		return nil, err
 	}
-	// By this the cluster knows a call that comes again.
+	// The call ID lets the cluster deduplicate retries.
 	call, err := uuid.NewRandom()
 	if err != nil {
 		return nil, err

@@ -1,3 +1,5 @@
+// Runs a queue worker: leases events, calls the handler and settles the outcomes.
+
 package meridian
 
 import (
@@ -18,12 +20,12 @@ import (
 
 const (
 	defaultConcurrency = 10
-	mostConcurrency    = 10_000
-	// For so long a worker waits for a stream that was deleted.
-	streamBackWithin = time.Minute
-	// Where a worker is told to stop, a call for events may have this time for its answer: what is on its way would else be nobody's until its
-	// lease is over.
-	answerOnItsWay = 500 * time.Millisecond
+	maxConcurrency     = 10_000
+	// Time that a worker waits for a deleted stream to be recreated.
+	workerRecreateTimeout = time.Minute
+	// A stopping worker lets its last Receive call run for this long. Events in a cancelled response would stay leased until their leases
+	// expire.
+	receiveGracePeriod = 500 * time.Millisecond
 )
 
 // WorkerOptions configures a [QueueWorker]. The zero value uses the defaults.
@@ -58,20 +60,20 @@ func (c *Client) NewQueueWorker(stream, queue string, options WorkerOptions) (*Q
 	if options.Concurrency == 0 {
 		options.Concurrency = defaultConcurrency
 	}
-	if options.Concurrency < 0 || options.Concurrency > mostConcurrency {
-		return nil, badSettings("invalid WorkerOptions.Concurrency %d: must be between 1 and %d", options.Concurrency, mostConcurrency)
+	if options.Concurrency < 0 || options.Concurrency > maxConcurrency {
+		return nil, settingsError("invalid WorkerOptions.Concurrency %d: must be between 1 and %d", options.Concurrency, maxConcurrency)
 	}
 	if options.MaxHandling == 0 {
 		options.MaxHandling = defaultMaxHandling
 	}
 	if options.MaxHandling < 0 {
-		return nil, badSettings("invalid WorkerOptions.MaxHandling %v: must not be negative", options.MaxHandling)
+		return nil, settingsError("invalid WorkerOptions.MaxHandling %v: must not be negative", options.MaxHandling)
 	}
-	if options.Lease != 0 && (options.Lease < shortestLease || options.Lease > longestLease) {
-		return nil, badSettings("invalid WorkerOptions.Lease %v: must be between %v and %v", options.Lease, shortestLease, longestLease)
+	if options.Lease != 0 && (options.Lease < minLease || options.Lease > maxLease) {
+		return nil, settingsError("invalid WorkerOptions.Lease %v: must be between %v and %v", options.Lease, minLease, maxLease)
 	}
 	if options.Name == "" {
-		// For people alone: none is no fault.
+		// The hostname is only informational, so an error is ignored.
 		options.Name, _ = os.Hostname()
 	}
 	options.Name = strings.ToValidUTF8(options.Name, "")
@@ -95,19 +97,19 @@ func (w *QueueWorker) Run(ctx context.Context, handle func(ctx context.Context, 
 	if err != nil {
 		return err
 	}
-	lasting := context.WithoutCancel(ctx)
-	polling, stopPolling := context.WithCancel(lasting)
+	detachedCtx := context.WithoutCancel(ctx)
+	pollCtx, stopPolling := context.WithCancel(detachedCtx)
 	defer stopPolling()
-	shift := &shift{
-		QueueWorker: w, id: rand.Text(), name: stream, handle: handle, lasting: lasting, polling: polling,
-		load: newWorkload(w.options.Concurrency, w.options.MaxHandling), changes: make(chan func(time.Time)), over: make(chan struct{}),
+	run := &workerRun{
+		QueueWorker: w, id: rand.Text(), name: stream, handle: handle, detachedCtx: detachedCtx, pollCtx: pollCtx,
+		load: newWorkload(w.options.Concurrency, w.options.MaxHandling), changes: make(chan func(time.Time)), done: make(chan struct{}),
 	}
-	defer close(shift.over)
-	return shift.work(ctx, stopPolling)
+	defer close(run.done)
+	return run.loop(ctx, stopPolling)
 }
 
-// shift is one run of a worker. One goroutine has its load; all others tell that one what has changed.
-type shift struct {
+// workerRun is the state of one call of Run. One goroutine owns the workload, and the others send it changes.
+type workerRun struct {
 	*QueueWorker
 	id     string
 	home   regionPin
@@ -116,106 +118,106 @@ type shift struct {
 	load   workload
 
 	changes chan func(now time.Time)
-	// Closed once nobody listens any more.
-	over chan struct{}
-	// Of functions and of what is said of their events; and of calls for events.
-	lasting, polling context.Context
-	polled           time.Time
+	// Closed when Run returns.
+	done chan struct{}
+	// detachedCtx is for handlers and Settle calls, and pollCtx for Receive calls. Both outlive Run's context.
+	detachedCtx, pollCtx context.Context
+	lastPollAt           time.Time
 
-	// Of calls for events, one of which is made at a time.
-	receiving patience
-	settling  patience
+	// Retry state of Receive and Settle calls. Only one call of each kind is in flight, so no lock is needed.
+	receiving retryState
+	settling  retryState
 }
 
-// patience is for calls of one kind that fail.
-type patience struct {
-	pauses       backoff
+// retryState tracks the consecutive failures of one kind of call.
+type retryState struct {
+	retryBackoff backoff
 	failingSince time.Time
-	// A call has worked: a stream that is gone since may be made again in a moment.
-	hasWorked bool
+	// True once a call has succeeded. If the stream is missing after that, the worker waits for it to be recreated.
+	hasSucceeded bool
 }
 
-func (s *shift) work(ctx context.Context, stopPolling context.CancelFunc) error {
+func (s *workerRun) loop(ctx context.Context, stopPolling context.CancelFunc) error {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	told := ctx.Done()
+	stopSignal := ctx.Done()
 	for {
 		if ctx.Err() != nil && !s.load.isStopping {
 			s.load.stop()
 		}
-		if s.load.isStopping && told != nil {
-			told = nil
-			time.AfterFunc(time.Until(s.polled.Add(answerOnItsWay)), stopPolling)
+		if s.load.isStopping && stopSignal != nil {
+			stopSignal = nil
+			time.AfterFunc(time.Until(s.lastPollAt.Add(receiveGracePeriod)), stopPolling)
 		}
 		due := s.load.next(time.Now())
 		for _, job := range due.lost {
-			job.giveUp(ErrLeaseLost)
+			job.abort(ErrLeaseLost)
 		}
-		for _, job := range due.late {
-			job.giveUp(ErrHandlingTooLong)
+		for _, job := range due.overdue {
+			job.abort(ErrHandlingTooLong)
 		}
-		for _, job := range due.begin {
-			s.begin(job)
+		for _, job := range due.start {
+			s.start(job)
 		}
 		if due.receive > 0 {
-			s.polled = time.Now()
+			s.lastPollAt = time.Now()
 			go s.receive(due.receive)
 		}
 		if len(due.settle) > 0 {
 			go s.settle(due.settle)
 		}
-		if due.isOver {
+		if due.isFinished {
 			return s.load.failure
 		}
-		var passes <-chan time.Time
-		if at := s.load.changesAt; !at.IsZero() {
+		var timeout <-chan time.Time
+		if at := s.load.nextDeadline; !at.IsZero() {
 			timer.Reset(time.Until(at))
-			passes = timer.C
+			timeout = timer.C
 		}
 		select {
 		case change := <-s.changes:
 			change(time.Now())
-		case <-passes:
-		case <-told:
+		case <-timeout:
+		case <-stopSignal:
 		}
 	}
 }
 
-// tell has the load change.
-func (s *shift) tell(change func(now time.Time)) {
+// update passes a change to the goroutine that owns the workload.
+func (s *workerRun) update(change func(now time.Time)) {
 	select {
 	case s.changes <- change:
-	case <-s.over:
+	case <-s.done:
 	}
 }
 
-// begin has the application's function handle an event.
-func (s *shift) begin(leased *leasedJob) {
-	ctx, giveUp := context.WithCancelCause(s.lasting)
-	leased.giveUp = giveUp
+// start runs the handler for an event in a new goroutine.
+func (s *workerRun) start(leased *leasedJob) {
+	ctx, abort := context.WithCancelCause(s.detachedCtx)
+	leased.abort = abort
 	go func() {
-		defer giveUp(nil)
+		defer abort(nil)
 		job := jobOf(leased.event)
-		job.takesLonger = func(duration time.Duration) {
-			s.tell(func(now time.Time) { s.load.takesLonger(leased, duration, now) })
+		job.extendDeadline = func(duration time.Duration) {
+			s.update(func(now time.Time) { s.load.extendDeadline(leased, duration, now) })
 		}
 		var err error
 		hasReturned := false
-		// Also where the function ends its goroutine.
+		// Deferred, so that it also runs after a panic or runtime.Goexit.
 		defer func() {
 			if !hasReturned {
-				err = s.fell(job, recover())
+				err = s.panicError(job, recover())
 			}
 			outcome := outcomeOf(ctx, err)
-			s.tell(func(now time.Time) { s.load.ended(leased, outcome, now) })
+			s.update(func(now time.Time) { s.load.onHandled(leased, outcome, now) })
 		}()
 		err = s.handle(ctx, job)
 		hasReturned = true
 	}()
 }
 
-// fell tells of a function that did not return, and makes it a failed try.
-func (s *shift) fell(job *Job, panicked any) error {
+// panicError converts a handler's panic or Goexit to an error, and logs the panic.
+func (s *workerRun) panicError(job *Job, panicked any) error {
 	if panicked == nil {
 		return errors.New("the handler called runtime.Goexit")
 	}
@@ -224,59 +226,59 @@ func (s *shift) fell(job *Job, panicked any) error {
 	return fmt.Errorf("panic: %v", panicked)
 }
 
-// receive asks for events once.
-func (s *shift) receive(count int) {
+// receive makes one Receive call.
+func (s *workerRun) receive(count int) {
 	node, failedOver := s.home.pick(s.client.nodes)
 	region, _ := s.home.get()
 	request := &meridianv1.ReceiveRequest{
-		Stream: s.name, Group: s.queue, Worker: s.options.Name, MaxEvents: uint32(count), WaitMs: uint64(longestPoll.Milliseconds()),
+		Stream: s.name, Group: s.queue, Worker: s.options.Name, MaxEvents: uint32(count), WaitMs: uint64(maxPollWait.Milliseconds()),
 		LeaseMs: uint64(s.options.Lease.Milliseconds()), WorkerId: s.id, Region: region, FailedOver: failedOver,
 	}
-	answer := &meridianv1.ReceiveResponse{}
-	begun := time.Now()
-	failure, isFinal := s.try(s.polling, &s.receiving, node, meridianv1.QueueService_Receive_FullMethodName, request, answer)
-	s.home.answeredBy(answer.GetRegion())
+	response := &meridianv1.ReceiveResponse{}
+	startedAt := time.Now()
+	failure, isFinal := s.try(s.pollCtx, &s.receiving, node, meridianv1.QueueService_Receive_FullMethodName, request, response)
+	s.home.answeredBy(response.GetRegion())
 	if failure == nil {
-		s.stalls.report(answer.GetStalled())
+		s.stalls.report(response.GetStalled())
 	}
-	// A node that does not wait for events is not to be asked without end.
+	// Back off if the node does not long-poll, to avoid a busy loop.
 	switch {
 	case failure != nil:
-	case len(answer.GetEvents()) == 0 && time.Since(begun) < atOnce:
-		sleep(s.polling, s.receiving.pauses.next())
+	case len(response.GetEvents()) == 0 && time.Since(startedAt) < minLongPollTime:
+		sleep(s.pollCtx, s.receiving.retryBackoff.next())
 	default:
-		s.receiving.pauses = backoff{}
+		s.receiving.retryBackoff = backoff{}
 	}
-	s.tell(func(now time.Time) {
-		s.load.received(answer.GetEvents(), now)
+	s.update(func(now time.Time) {
+		s.load.onReceived(response.GetEvents(), now)
 		if isFinal {
 			s.load.fail(failure)
 		}
 	})
 }
 
-// settle says once what became of events, and which take longer.
-func (s *shift) settle(what []said) {
+// settle sends outcomes and lease extensions in one Settle call.
+func (s *workerRun) settle(settlements []pendingSettlement) {
 	node, _ := s.home.pick(s.client.nodes)
 	region, _ := s.home.get()
 	request := &meridianv1.SettleRequest{Stream: s.name, Group: s.queue, Region: region}
-	for _, said := range what {
-		request.Settlements = append(request.Settlements, said.outcome)
+	for _, settlement := range settlements {
+		request.Settlements = append(request.Settlements, settlement.outcome)
 	}
-	answer := &meridianv1.SettleResponse{}
-	begun := time.Now()
-	failure, isFinal := s.try(s.lasting, &s.settling, node, meridianv1.QueueService_Settle_FullMethodName, request, answer)
+	response := &meridianv1.SettleResponse{}
+	startedAt := time.Now()
+	failure, isFinal := s.try(s.detachedCtx, &s.settling, node, meridianv1.QueueService_Settle_FullMethodName, request, response)
 	if failure == nil {
-		s.settling.pauses = backoff{}
+		s.settling.retryBackoff = backoff{}
 	}
-	s.tell(func(now time.Time) {
+	s.update(func(now time.Time) {
 		if failure == nil {
-			for _, job := range s.load.settled(what, answer.GetLeases(), begun) {
-				job.giveUp(ErrLeaseLost)
+			for _, job := range s.load.onSettled(settlements, response.GetLeases(), startedAt) {
+				job.abort(ErrLeaseLost)
 			}
 			return
 		}
-		if lost := s.load.unsettled(what, isFinal, now); lost > 0 {
+		if lost := s.load.onSettleFailed(settlements, isFinal, now); lost > 0 {
 			slog.Warn("failed to settle events; they will be redelivered", "stream", s.stream, "queue", s.queue, "events", lost,
 				"error", failure)
 		}
@@ -286,50 +288,50 @@ func (s *shift) settle(what []said) {
 	})
 }
 
-// try makes one try of a call. If it fails in passing, it has waited already for as long as makes sense before another one. Who was told to
-// stop meanwhile has no failure.
-func (s *shift) try(ctx context.Context, p *patience, node *node, method string, request, answer proto.Message) (failure *Error, isFinal bool) {
-	client, begun := s.client, time.Now()
-	shown := client.key.shown()
-	refused := client.attempt(ctx, node, method, request, answer, nil)
-	if refused == nil {
-		client.worked(node)
-		p.failingSince, p.hasWorked = time.Time{}, true
+// try makes one attempt of a call. After a retryable error, it sleeps for the backoff before it returns. A cancelled context is not a
+// failure.
+func (s *workerRun) try(ctx context.Context, p *retryState, node *node, method string, request, response proto.Message) (failure *Error, isFinal bool) {
+	client, startedAt := s.client, time.Now()
+	sentKey := client.key.current()
+	rejection := client.attempt(ctx, node, method, request, response, nil)
+	if rejection == nil {
+		client.recordSuccess(node)
+		p.failingSince, p.hasSucceeded = time.Time{}, true
 		return nil, false
 	}
 	if ctx.Err() != nil {
 		return nil, false
 	}
-	if refused.Reason == ReasonQuotaExceeded {
-		// No failure, however long it lasts.
+	if rejection.Reason == ReasonQuotaExceeded {
+		// Throttling does not count towards the retry timeout.
 		p.failingSince = time.Time{}
-		sleep(ctx, max(refused.RetryAfter, p.pauses.next()))
-		return refused, false
+		sleep(ctx, max(rejection.RetryAfter, p.retryBackoff.next()))
+		return rejection, false
 	}
-	s.home.redirectTo(refused.Details["region"])
-	last := client.judge(node, refused, shown)
-	if barred := client.nodes.shutOut(); barred != nil {
-		return barred, true
+	s.home.redirectTo(rejection.Details["region"])
+	last := client.handleError(node, rejection, sentKey)
+	if trustErr := client.nodes.trustError(); trustErr != nil {
+		return trustErr, true
 	}
-	// A call for events makes the queue: that there is none is so for a moment.
+	// Receive creates the queue, so a missing queue is only temporary.
 	isGone := last.Reason == ReasonStreamNotFound || last.Reason == ReasonStreamRecreated
-	if !last.isPassing() && last.Reason != ReasonGroupNotFound && (!isGone || !p.hasWorked) {
+	if !last.isRetryable() && last.Reason != ReasonGroupNotFound && (!isGone || !p.hasSucceeded) {
 		return last, true
 	}
 	if p.failingSince.IsZero() {
-		p.failingSince = begun
+		p.failingSince = startedAt
 	}
-	failing := time.Since(p.failingSince)
-	if isGone && failing >= streamBackWithin {
+	failingFor := time.Since(p.failingSince)
+	if isGone && failingFor >= workerRecreateTimeout {
 		return last, true
 	}
-	if failing >= defaultTimeout {
-		return unreachable(client.nodes.String(), failing, last), true
+	if failingFor >= defaultTimeout {
+		return unreachableError(client.nodes.String(), failingFor, last), true
 	}
 	pause := last.RetryAfter
-	if next := p.pauses.next(); client.nodes.areAvoided() || !last.isOwn() {
+	if next := p.retryBackoff.next(); client.nodes.allBackedOff() || !last.isLocal() {
 		pause = max(pause, next)
 	}
-	sleep(ctx, min(pause, defaultTimeout-failing))
+	sleep(ctx, min(pause, defaultTimeout-failingFor))
 	return last, false
 }

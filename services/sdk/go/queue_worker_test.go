@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// shiftOf runs a worker until stop is called, which gives what Run returned.
-func shiftOf(t *testing.T, client *Client, options WorkerOptions, handle func(context.Context, *Job) error) (stop func() error) {
+// startWorker runs a worker until stop is called. stop returns the result of Run.
+func startWorker(t *testing.T, client *Client, options WorkerOptions, handle func(context.Context, *Job) error) (stop func() error) {
 	t.Helper()
 	worker, err := client.NewQueueWorker("jobs", "thumbnails", options)
 	if err != nil {
@@ -30,21 +30,21 @@ func shiftOf(t *testing.T, client *Client, options WorkerOptions, handle func(co
 	}
 }
 
-func (q *fakeQueue) expect(t *testing.T, value string, heard ...string) {
+func (q *fakeQueue) expect(t *testing.T, value string, outcomes ...string) {
 	t.Helper()
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if !slices.Equal(q.heard[value], heard) {
-		t.Errorf("of %s it heard %q, and not %q", value, q.heard[value], heard)
+	if !slices.Equal(q.outcomes[value], outcomes) {
+		t.Errorf("settlements of %s: got %q, want %q", value, q.outcomes[value], outcomes)
 	}
 }
 
-// What a function returns, or does instead, decides on its event.
+// A handler's return value, panic or Goexit determines how its event is settled.
 func TestWorkerOutcomes(t *testing.T) {
 	broken := errors.New("broken \xff")
 	for name, row := range map[string]struct {
-		does  func() error
-		heard []string
+		action   func() error
+		outcomes []string
 	}{
 		"nil":                {func() error { return nil }, []string{"done"}},
 		"an error":           {func() error { return broken }, []string{"back 1000 broken ", "done"}},
@@ -53,7 +53,7 @@ func TestWorkerOutcomes(t *testing.T) {
 		"much later":         {func() error { return RetryAfter(broken, time.Hour) }, []string{"back 900000 broken ", "done"}},
 		"rejected":           {func() error { return Reject(broken) }, []string{"reject broken "}},
 		"rejected, no error": {func() error { return Reject(nil) }, []string{"reject rejected"}},
-		"a long reason":      {func() error { return Reject(errors.New(strings.Repeat("x", 5000))) }, []string{"reject " + strings.Repeat("x", reasonBytes)}},
+		"a long reason":      {func() error { return Reject(errors.New(strings.Repeat("x", 5000))) }, []string{"reject " + strings.Repeat("x", maxReasonBytes)}},
 		"a panic":            {func() error { panic("oh") }, []string{"back 1000 panic: oh", "done"}},
 		"no return": {func() error {
 			runtime.Goexit()
@@ -61,46 +61,46 @@ func TestWorkerOutcomes(t *testing.T) {
 		}, []string{"back 1000 the handler called runtime.Goexit", "done"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+			withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 				queue.add("event")
-				stop := shiftOf(t, connect(), WorkerOptions{}, func(_ context.Context, job *Job) error {
+				stop := startWorker(t, connect(), WorkerOptions{}, func(_ context.Context, job *Job) error {
 					if job.Tries > 1 {
 						return nil
 					}
-					return row.does()
+					return row.action()
 				})
-				passTime(20 * time.Minute)
+				advanceTime(20 * time.Minute)
 				if err := stop(); err != nil {
 					t.Error(err)
 				}
-				queue.expect(t, "event", row.heard...)
+				queue.expect(t, "event", row.outcomes...)
 			})
 		})
 	}
 }
 
-// Dead letters are tried anew, each counted once though an answer was lost.
+// Redriven dead letters are retried, and each is counted once despite a lost response.
 func TestRedrive(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 		client := connect()
 		queue.add(numbers(5)...)
-		var isMended atomic.Bool
-		stop := shiftOf(t, client, WorkerOptions{}, func(context.Context, *Job) error {
-			if isMended.Load() {
+		var isFixed atomic.Bool
+		stop := startWorker(t, client, WorkerOptions{}, func(context.Context, *Job) error {
+			if isFixed.Load() {
 				return nil
 			}
 			return Reject(nil)
 		})
-		passTime(time.Second)
-		isMended.Store(true)
-		queue.has(func() { queue.loses = 1 })
-		for _, row := range []struct{ most, redriven uint32 }{{2, 2}, {0, 3}, {0, 0}} {
-			answer, err := client.Redrive(t.Context(), "jobs", "thumbnails", row.most)
-			if err != nil || answer.GetRedriven() != row.redriven {
-				t.Errorf("%d at most: %v, %v", row.most, answer, err)
+		advanceTime(time.Second)
+		isFixed.Store(true)
+		queue.update(func() { queue.responsesToDrop = 1 })
+		for _, row := range []struct{ limit, redriven uint32 }{{2, 2}, {0, 3}, {0, 0}} {
+			response, err := client.Redrive(t.Context(), "jobs", "thumbnails", row.limit)
+			if err != nil || response.GetRedriven() != row.redriven {
+				t.Errorf("%d at most: %v, %v", row.limit, response, err)
 			}
 		}
-		passTime(time.Second)
+		advanceTime(time.Second)
 		if err := stop(); err != nil {
 			t.Error(err)
 		}
@@ -110,29 +110,29 @@ func TestRedrive(t *testing.T) {
 	})
 }
 
-// Events are handled up to Concurrency at a time; many quick ones take few calls.
-func TestWorkerIsQuick(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+// At most Concurrency handlers run at a time, and fast handlers need few Receive calls.
+func TestWorkerPrefetchesForFastHandlers(t *testing.T) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 		const count, concurrency = 5000, 4
 		queue.add(numbers(count)...)
-		var running, most atomic.Int32
-		stop := shiftOf(t, connect(), WorkerOptions{Concurrency: concurrency}, func(context.Context, *Job) error {
-			if now := running.Add(1); now > most.Load() {
-				most.Store(now)
+		var running, peak atomic.Int32
+		stop := startWorker(t, connect(), WorkerOptions{Concurrency: concurrency}, func(context.Context, *Job) error {
+			if now := running.Add(1); now > peak.Load() {
+				peak.Store(now)
 			}
 			time.Sleep(time.Millisecond)
 			running.Add(-1)
 			return nil
 		})
-		passTime(10 * time.Second)
+		advanceTime(10 * time.Second)
 		if err := stop(); err != nil {
 			t.Error(err)
 		}
 		for _, value := range numbers(count) {
 			queue.expect(t, value, "done")
 		}
-		if most.Load() != concurrency {
-			t.Errorf("%d ran at a time", most.Load())
+		if peak.Load() != concurrency {
+			t.Errorf("%d ran at a time", peak.Load())
 		}
 		if queue.receives > count/20 {
 			t.Errorf("%d events took %d calls", count, queue.receives)
@@ -140,38 +140,38 @@ func TestWorkerIsQuick(t *testing.T) {
 	})
 }
 
-// A function that takes long keeps its event, up to MaxHandling or for as long as it says. Then the event is tried again.
-func TestWorkerTakesLong(t *testing.T) {
+// A slow handler keeps its lease until MaxHandling or the deadline set by Extend. After that, the event is retried.
+func TestWorkerExtendsLeaseOfSlowHandler(t *testing.T) {
 	for name, row := range map[string]struct {
-		takes, extends time.Duration
-		lease          uint64
-		cause          error
-		tries          uint32
+		duration, extends time.Duration
+		lease             uint64
+		cause             error
+		tries             uint32
 	}{
-		"long":               {takes: 4 * time.Minute, tries: 1},
-		"long for its lease": {takes: time.Minute, lease: 1000, tries: 1},
-		"too long":           {takes: 6 * time.Minute, cause: ErrHandlingTooLong, tries: 2},
-		"longer, as it says": {takes: 9 * time.Minute, extends: 10 * time.Minute, tries: 1},
+		"long":                    {duration: 4 * time.Minute, tries: 1},
+		"longer than the lease":   {duration: time.Minute, lease: 1000, tries: 1},
+		"too long":                {duration: 6 * time.Minute, cause: ErrHandlingTooLong, tries: 2},
+		"extended by the handler": {duration: 9 * time.Minute, extends: 10 * time.Minute, tries: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+			withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 				queue.settings.LeaseMs = row.lease
 				queue.add("event")
 				var tries atomic.Uint32
-				stop := shiftOf(t, connect(), WorkerOptions{}, func(ctx context.Context, job *Job) error {
+				stop := startWorker(t, connect(), WorkerOptions{}, func(ctx context.Context, job *Job) error {
 					if tries.Store(job.Tries); job.Tries > 1 {
 						return nil
 					}
 					if row.extends > 0 {
 						job.Extend(row.extends)
 					}
-					sleep(ctx, row.takes)
+					sleep(ctx, row.duration)
 					if cause := context.Cause(ctx); cause != row.cause {
 						t.Errorf("its context: %v", cause)
 					}
 					return ctx.Err()
 				})
-				passTime(15 * time.Minute)
+				advanceTime(15 * time.Minute)
 				if err := stop(); err != nil {
 					t.Error(err)
 				}
@@ -183,43 +183,43 @@ func TestWorkerTakesLong(t *testing.T) {
 	}
 }
 
-// Whoever is told to stop finishes what it has begun. The rest is another's at once, as if it had never been away.
-func TestWorkerStops(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+// A stopping worker finishes its running handlers, and gives back prefetched events immediately without counting an attempt.
+func TestWorkerStopsGracefully(t *testing.T) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 		var mu sync.Mutex
 		handled := map[string]uint32{}
-		notes := func(job *Job) {
+		recordJob := func(job *Job) {
 			mu.Lock()
 			defer mu.Unlock()
 			handled[string(job.Value)] = job.Tries
 		}
 		isSlow := atomic.Bool{}
-		stop := shiftOf(t, connect(), WorkerOptions{Concurrency: 1}, func(_ context.Context, job *Job) error {
-			// Once it is known as quick, it has fetched ahead.
+		stop := startWorker(t, connect(), WorkerOptions{Concurrency: 1}, func(_ context.Context, job *Job) error {
+			// By this event, the worker has measured a fast handler and prefetched events.
 			if string(job.Value) == "20" {
 				isSlow.Store(true)
 				time.Sleep(500 * time.Millisecond)
 			}
 			time.Sleep(time.Millisecond)
-			notes(job)
+			recordJob(job)
 			return nil
 		})
 		queue.add(numbers(100)...)
 		for !isSlow.Load() {
 			time.Sleep(time.Millisecond)
 		}
-		begun := time.Now()
+		startedAt := time.Now()
 		if err := stop(); err != nil {
 			t.Error(err)
 		}
-		if took := time.Since(begun); took > 600*time.Millisecond || len(handled) != 21 {
+		if took := time.Since(startedAt); took > 600*time.Millisecond || len(handled) != 21 {
 			t.Errorf("it took %v to stop, and %d are handled", took, len(handled))
 		}
-		stopOther := shiftOf(t, connect(), WorkerOptions{Concurrency: 10}, func(_ context.Context, job *Job) error {
-			notes(job)
+		stopOther := startWorker(t, connect(), WorkerOptions{Concurrency: 10}, func(_ context.Context, job *Job) error {
+			recordJob(job)
 			return nil
 		})
-		passTime(time.Second)
+		advanceTime(time.Second)
 		if err := stopOther(); err != nil {
 			t.Error(err)
 		}
@@ -234,14 +234,14 @@ func TestWorkerStops(t *testing.T) {
 	})
 }
 
-// An event that others have by now ends its function's context.
+// Losing the lease to another worker cancels the handler's context.
 func TestWorkerLosesLease(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 		queue.add("event")
 		causes := make(chan error, 2)
-		stop := shiftOf(t, connect(), WorkerOptions{}, func(ctx context.Context, job *Job) error {
+		stop := startWorker(t, connect(), WorkerOptions{}, func(ctx context.Context, job *Job) error {
 			if job.Tries == 1 {
-				queue.has(func() { queue.events[lanePlace{}][0].lease = "another's" })
+				queue.update(func() { queue.events[laneKey{}][0].lease = "another's" })
 				<-ctx.Done()
 			}
 			causes <- context.Cause(ctx)
@@ -253,7 +253,7 @@ func TestWorkerLosesLease(t *testing.T) {
 		if cause := <-causes; cause != nil {
 			t.Errorf("the second try: %v", cause)
 		}
-		passTime(time.Second)
+		advanceTime(time.Second)
 		if err := stop(); err != nil {
 			t.Error(err)
 		}
@@ -261,17 +261,17 @@ func TestWorkerLosesLease(t *testing.T) {
 	})
 }
 
-// Nobody answers for a while, or an answer is lost: the worker goes on, and says again what it had to say.
+// The worker survives an outage and a lost response, and resends its settlements.
 func TestWorkerOutage(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 		queue.add("event")
-		stop := shiftOf(t, connect(), WorkerOptions{}, func(_ context.Context, job *Job) error {
-			queue.has(func() { queue.refusal = refused(ReasonNotReady, codes.Unavailable) })
+		stop := startWorker(t, connect(), WorkerOptions{}, func(_ context.Context, job *Job) error {
+			queue.update(func() { queue.rejection = statusError(ReasonNotReady, codes.Unavailable) })
 			return nil
 		})
-		passTime(15 * time.Second)
-		queue.has(func() { queue.refusal, queue.loses = nil, 1 })
-		passTime(10 * time.Second)
+		advanceTime(15 * time.Second)
+		queue.update(func() { queue.rejection, queue.responsesToDrop = nil, 1 })
+		advanceTime(10 * time.Second)
 		queue.expect(t, "event", "done")
 		if err := stop(); err != nil {
 			t.Error(err)
@@ -279,34 +279,33 @@ func TestWorkerOutage(t *testing.T) {
 	})
 }
 
-// What goes wrong for good ends the worker, with the reason.
-func TestWorkerFails(t *testing.T) {
+func TestWorkerStopsOnPermanentError(t *testing.T) {
 	for name, row := range map[string]struct {
-		happens func(queue *fakeQueue, client *Client)
+		inject  func(queue *fakeQueue, client *Client)
 		reason  string
-		within  time.Duration
+		timeout time.Duration
 	}{
 		"refused": {func(queue *fakeQueue, _ *Client) {
-			queue.has(func() { queue.refusal = refused(ReasonPermissionDenied, codes.PermissionDenied) })
+			queue.update(func() { queue.rejection = statusError(ReasonPermissionDenied, codes.PermissionDenied) })
 		}, ReasonPermissionDenied, time.Minute},
-		"nobody answers": {func(queue *fakeQueue, _ *Client) {
-			queue.has(func() { queue.refusal = refused(ReasonNotReady, codes.Unavailable) })
+		"no node is ready": {func(queue *fakeQueue, _ *Client) {
+			queue.update(func() { queue.rejection = statusError(ReasonNotReady, codes.Unavailable) })
 		}, ReasonUnreachable, 150 * time.Second},
 		"client closed": {func(_ *fakeQueue, client *Client) { _ = client.Close() }, ReasonUnreachable, 5 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+			withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 				client := connect()
 				worker, err := client.NewQueueWorker("jobs", "thumbnails", WorkerOptions{})
 				if err != nil {
 					t.Fatal(err)
 				}
-				time.AfterFunc(time.Minute, func() { row.happens(queue, client) })
-				begun := time.Now()
+				time.AfterFunc(time.Minute, func() { row.inject(queue, client) })
+				startedAt := time.Now()
 				if err := worker.Run(t.Context(), nil); ReasonOf(err) != row.reason {
 					t.Errorf("%v", err)
 				}
-				if took := time.Since(begun) - time.Minute; took > row.within {
+				if took := time.Since(startedAt) - time.Minute; took > row.timeout {
 					t.Errorf("it took %v", took)
 				}
 				if queue.receives > 200 {
@@ -317,14 +316,13 @@ func TestWorkerFails(t *testing.T) {
 	}
 }
 
-// A node that answers at once, though there is nothing, is not asked without end.
-func TestWorkerOfHastyNode(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
-		queue.isHasty = true
-		stop := shiftOf(t, connect(), WorkerOptions{}, func(context.Context, *Job) error { return nil })
-		passTime(time.Minute)
+func TestWorkerBacksOffWithoutLongPoll(t *testing.T) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+		queue.skipsLongPoll = true
+		stop := startWorker(t, connect(), WorkerOptions{}, func(context.Context, *Job) error { return nil })
+		advanceTime(time.Minute)
 		queue.add("event")
-		passTime(5 * time.Second)
+		advanceTime(5 * time.Second)
 		queue.expect(t, "event", "done")
 		if err := stop(); err != nil || queue.receives > 100 {
 			t.Errorf("%d calls: %v", queue.receives, err)
@@ -332,26 +330,26 @@ func TestWorkerOfHastyNode(t *testing.T) {
 	})
 }
 
-func TestWorkerSettings(t *testing.T) {
+func TestWorkerRejectsInvalidOptions(t *testing.T) {
 	for name, options := range map[string]WorkerOptions{
-		"negative":       {Concurrency: -1},
-		"too many":       {Concurrency: mostConcurrency + 1},
-		"a time in vain": {MaxHandling: -1},
-		"a short lease":  {Lease: time.Millisecond},
+		"negative":               {Concurrency: -1},
+		"too many":               {Concurrency: maxConcurrency + 1},
+		"a negative MaxHandling": {MaxHandling: -1},
+		"a short lease":          {Lease: time.Millisecond},
 	} {
 		if _, err := (&Client{}).NewQueueWorker("s", "q", options); ReasonOf(err) != ReasonBadSettings {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// An application's test makes jobs itself.
+	// Extend must work on a Job that an application's test constructs.
 	(&Job{}).Extend(time.Second)
 }
 
-// Nodes of other regions can refuse a worker only if it names the region that has served it.
+// Nodes of other regions can reject a worker only if it names the region that has served it.
 func TestWorkerNamesItsRegion(t *testing.T) {
-	inQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
+	withFakeQueue(t, 1, func(t *testing.T, queue *fakeQueue, connect func() *Client) {
 		queue.add("a")
-		stop := shiftOf(t, connect(), WorkerOptions{}, func(context.Context, *Job) error { return nil })
+		stop := startWorker(t, connect(), WorkerOptions{}, func(context.Context, *Job) error { return nil })
 		time.Sleep(time.Second)
 		if err := stop(); err != nil {
 			t.Fatal(err)

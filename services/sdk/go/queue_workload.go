@@ -6,313 +6,313 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// The rules of a queue's worker. Flows in: events that it was leased, what its functions made of them, what became of its calls, and the time.
-// Flows out: how many events to ask for, which to begin, what to say of them, and whose functions have lost theirs. It has no clock, no network
-// and no lock.
+// This file is the state machine of a queue worker. From leased events, handler results, call results and the time, it derives how many
+// events to request, and which to start, settle or cancel. It has no clock, network or lock.
 
 const (
-	// Of one call.
-	mostEvents = 1000
-	// Events are fetched ahead where functions are so quick that they are begun within this.
-	aheadFor = 100 * time.Millisecond
-	// One that is not begun within this, or a third of its lease, is given back, so that others may have it.
-	waitsAtMost = time.Second
-	// What a queue takes.
-	shortestLease = time.Second
-	longestLease  = 12 * time.Hour
+	// Maximum number of events in one Receive or Settle call.
+	maxEventsPerCall = 1000
+	// The worker prefetches as many events as its handlers can start within this time.
+	prefetchHorizon = 100 * time.Millisecond
+	// An event that is not started within this time, or a third of its lease, is given back for other workers.
+	maxPrefetchWait = time.Second
+	// Range of lease durations that a queue accepts.
+	minLease = time.Second
+	maxLease = 12 * time.Hour
 )
 
-// workload is what one worker has.
+// workload tracks the events leased to one worker.
 //
-// Law: it begins no more than its concurrency at a time, and nothing once it stops; and what it was leased is settled, given back, or lost to
-// the end of its lease.
+// Invariants: at most concurrency handlers run at a time, and none starts after stop. Every leased event is settled, given back, or lost
+// when its lease expires.
 type workload struct {
 	concurrency int
 	maxHandling time.Duration
 
 	waiting []*leasedJob
 	running map[*leasedJob]bool
-	// What is to be said of events, in the order in which it came up.
-	unsaid []said
-	// One call of each kind at a time: what comes up meanwhile goes with the next one.
+	// Settlements waiting to be sent, oldest first.
+	unsent []pendingSettlement
+	// At most one Receive and one Settle call are in flight. New work waits for the next call.
 	isReceiving, isSettling bool
-	// How long a function takes, on average of the last ones. Zero: none has ended yet.
-	pace time.Duration
-	// How many have ended since one had to wait for too long: the pace is trusted for as many more.
-	atPace int
-	// Nothing changes by time alone before this. Zero: never.
-	changesAt time.Time
+	// Moving average of the handlers' run time. Zero until the first handler returns.
+	avgHandlingTime time.Duration
+	// Number of handlers that have returned since a prefetched event last timed out. It caps the number of prefetched events.
+	prefetchBudget int
+	// Earliest time at which a timeout can expire, or zero if there is none.
+	nextDeadline time.Time
 
 	isStopping bool
-	// What ended it, if nobody told it to stop.
+	// The error that stopped the worker, or nil if it was asked to stop.
 	failure error
-	// Who has nothing else to do than to end waits no longer than this for a cluster that does not answer. Zero: it answers.
-	endsBy time.Time
+	// Time at which a stopping worker stops retrying its last settlements. Zero until such a settlement fails.
+	stopDeadline time.Time
 }
 
-// leasedJob is an event for as long as the worker has it.
+// leasedJob is an event that the worker holds a lease on.
 type leasedJob struct {
 	event *meridianv1.LeasedEvent
 	lease time.Duration
-	// When the lease is over by the worker's own clock, and when to ask for more.
-	until, extendAt time.Time
-	isExtending     bool
-	// The cluster says that it is another's, or the lease is over. What the cluster itself has not heard of is still worth saying.
-	isLost, isOthers bool
+	// Expiry of the lease by the worker's clock, and the time at which to extend it.
+	expiresAt, extendAt time.Time
+	isExtending         bool
+	// isLost is true if the lease has expired or was reassigned, and isReassigned only if the cluster said so. An outcome is still sent
+	// unless isReassigned is set.
+	isLost, isReassigned bool
 
-	// When it has to be given back unless it is begun; and once it is begun, since when.
-	waitsUntil, begun time.Time
-	// Its lease is extended until then.
-	mayTakeUntil time.Time
-	isLate       bool
-	// Ends its function's context. The worker sets it.
-	giveUp func(why error)
+	// Time at which the event is given back if its handler has not started, and the time at which the handler started.
+	startDeadline, startedAt time.Time
+	// The lease is extended until this time.
+	handlingDeadline time.Time
+	isOverdue        bool
+	// Cancels the handler's context. Set by workerRun.start.
+	abort func(cause error)
 }
 
-// said is what the cluster is to hear of an event.
-type said struct {
+// pendingSettlement is an outcome or a lease extension to send to the cluster.
+type pendingSettlement struct {
 	job     *leasedJob
 	outcome *meridianv1.Settlement
 }
 
-func (s said) isExtension() bool {
+func (s pendingSettlement) isExtension() bool {
 	_, ok := s.outcome.GetOutcome().(*meridianv1.Settlement_ExtendMs)
 	return ok
 }
 
-// orders are what the worker has to do now.
-type orders struct {
-	// As many events are to be asked for; 0: none.
+// workerActions lists the actions that the worker must perform now.
+type workerActions struct {
+	// Number of events to request, or 0 for no request.
 	receive int
-	begin   []*leasedJob
-	settle  []said
-	// Their functions run on for nothing, or for too long.
-	lost, late []*leasedJob
-	isOver     bool
+	start   []*leasedJob
+	settle  []pendingSettlement
+	// Jobs whose handlers must be cancelled, because the lease was lost or MaxHandling was exceeded.
+	lost, overdue []*leasedJob
+	isFinished    bool
 }
 
 func newWorkload(concurrency int, maxHandling time.Duration) workload {
 	return workload{concurrency: concurrency, maxHandling: maxHandling, running: map[*leasedJob]bool{}}
 }
 
-// next gives what is to be done, and takes it as begun.
-func (w *workload) next(now time.Time) orders {
-	var due orders
-	w.pass(now, &due)
+// next returns the actions that are due, and records them as started.
+func (w *workload) next(now time.Time) workerActions {
+	var due workerActions
+	w.advance(now, &due)
 	for len(w.waiting) > 0 && len(w.running) < w.concurrency {
 		job := w.waiting[0]
 		w.waiting[0] = nil
 		w.waiting = w.waiting[1:]
-		job.begun, job.mayTakeUntil = now, now.Add(w.maxHandling)
+		job.startedAt, job.handlingDeadline = now, now.Add(w.maxHandling)
 		w.running[job] = true
-		w.changes(job.extendAt)
-		due.begin = append(due.begin, job)
+		w.scheduleAt(job.extendAt)
+		due.start = append(due.start, job)
 	}
-	if wanted := w.wanted(); wanted > 0 {
-		w.isReceiving, due.receive = true, wanted
+	if receiveCount := w.receiveCount(); receiveCount > 0 {
+		w.isReceiving, due.receive = true, receiveCount
 	}
-	if count := min(len(w.unsaid), mostEvents); count > 0 && !w.isSettling {
+	if count := min(len(w.unsent), maxEventsPerCall); count > 0 && !w.isSettling {
 		w.isSettling = true
-		due.settle, w.unsaid = w.unsaid[:count:count], w.unsaid[count:]
+		due.settle, w.unsent = w.unsent[:count:count], w.unsent[count:]
 	}
-	due.isOver = w.isStopping && !w.isReceiving && !w.isSettling && len(w.running) == 0
+	due.isFinished = w.isStopping && !w.isReceiving && !w.isSettling && len(w.running) == 0
 	return due
 }
 
-// wanted is how many events to ask for.
-func (w *workload) wanted() int {
+// receiveCount returns the number of events to request.
+func (w *workload) receiveCount() int {
 	if w.isReceiving || w.isStopping {
 		return 0
 	}
 	ahead := 0
-	if w.pace > 0 {
-		ahead = min(int(min(time.Duration(w.concurrency)*aheadFor/w.pace, mostEvents)), w.atPace)
+	if w.avgHandlingTime > 0 {
+		ahead = min(int(min(time.Duration(w.concurrency)*prefetchHorizon/w.avgHandlingTime, maxEventsPerCall)), w.prefetchBudget)
 	}
 	free := w.concurrency - len(w.running)
-	// A few at a time would cost a call each.
+	// Wait until half of the prefetched events are used, to avoid many small calls.
 	if free <= 0 && len(w.waiting) > ahead/2 {
 		return 0
 	}
-	return min(free+ahead-len(w.waiting), mostEvents)
+	return min(free+ahead-len(w.waiting), maxEventsPerCall)
 }
 
-// changes notes a time at which something is to be done.
-func (w *workload) changes(at time.Time) {
-	if w.changesAt.IsZero() || at.Before(w.changesAt) {
-		w.changesAt = at
+// scheduleAt sets nextDeadline to the given time, if that is earlier.
+func (w *workload) scheduleAt(at time.Time) {
+	if w.nextDeadline.IsZero() || at.Before(w.nextDeadline) {
+		w.nextDeadline = at
 	}
 }
 
-// pass has the time pass: leases are extended or over, and what waits for too long goes back.
-func (w *workload) pass(now time.Time, due *orders) {
-	if w.changesAt.IsZero() || now.Before(w.changesAt) {
+// advance applies the timeouts: it extends or expires leases, and gives back events that have waited too long.
+func (w *workload) advance(now time.Time, due *workerActions) {
+	if w.nextDeadline.IsZero() || now.Before(w.nextDeadline) {
 		return
 	}
-	w.changesAt = time.Time{}
-	// They wait in the order in which they came, but for those whose leases are short.
-	still := w.waiting[:0]
+	w.nextDeadline = time.Time{}
+	// Check every job: the list is in arrival order, but a short lease has an earlier deadline.
+	remaining := w.waiting[:0]
 	for _, job := range w.waiting {
-		if now.Before(job.waitsUntil) {
-			still = append(still, job)
-			w.changes(job.waitsUntil)
+		if now.Before(job.startDeadline) {
+			remaining = append(remaining, job)
+			w.scheduleAt(job.startDeadline)
 			continue
 		}
-		w.say(job, untried())
-		// Whoever was quick is not any more.
-		w.pace, w.atPace = max(w.pace, waitsAtMost), 0
+		w.enqueue(job, giveBackUntried())
+		// The handlers have slowed down, so stop prefetching.
+		w.avgHandlingTime, w.prefetchBudget = max(w.avgHandlingTime, maxPrefetchWait), 0
 	}
-	clear(w.waiting[len(still):])
-	w.waiting = still
+	clear(w.waiting[len(remaining):])
+	w.waiting = remaining
 	for job := range w.running {
 		if job.isLost {
 			continue
 		}
-		if !now.Before(job.until) {
+		if !now.Before(job.expiresAt) {
 			job.isLost = true
 			due.lost = append(due.lost, job)
 			continue
 		}
-		w.changes(job.until)
-		if !job.isLate && !now.Before(job.mayTakeUntil) {
-			job.isLate = true
-			due.late = append(due.late, job)
+		w.scheduleAt(job.expiresAt)
+		if !job.isOverdue && !now.Before(job.handlingDeadline) {
+			job.isOverdue = true
+			due.overdue = append(due.overdue, job)
 		}
-		if job.isLate {
+		if job.isOverdue {
 			continue
 		}
-		w.changes(job.mayTakeUntil)
+		w.scheduleAt(job.handlingDeadline)
 		if job.isExtending {
 			continue
 		}
 		if now.Before(job.extendAt) {
-			w.changes(job.extendAt)
+			w.scheduleAt(job.extendAt)
 			continue
 		}
 		job.isExtending = true
-		more := max(job.lease, shortestLease)
-		w.say(job, &meridianv1.Settlement{Outcome: &meridianv1.Settlement_ExtendMs{ExtendMs: uint64(more.Milliseconds())}})
+		more := max(job.lease, minLease)
+		w.enqueue(job, &meridianv1.Settlement{Outcome: &meridianv1.Settlement_ExtendMs{ExtendMs: uint64(more.Milliseconds())}})
 	}
 }
 
-func (w *workload) say(job *leasedJob, outcome *meridianv1.Settlement) {
+func (w *workload) enqueue(job *leasedJob, outcome *meridianv1.Settlement) {
 	outcome.Lease = job.event.GetLease()
-	w.unsaid = append(w.unsaid, said{job, outcome})
+	w.unsent = append(w.unsent, pendingSettlement{job, outcome})
 }
 
-// received takes the answer to a call for events. Nil: there was none.
-func (w *workload) received(events []*meridianv1.LeasedEvent, now time.Time) {
+// onReceived queues the events of a Receive call. events is nil if the call failed.
+func (w *workload) onReceived(events []*meridianv1.LeasedEvent, now time.Time) {
 	w.isReceiving = false
 	for _, event := range events {
 		job := &leasedJob{event: event, lease: time.Duration(event.GetLeaseMs()) * time.Millisecond}
 		job.renew(now)
 		if w.isStopping {
-			w.say(job, untried())
+			w.enqueue(job, giveBackUntried())
 			continue
 		}
-		job.waitsUntil = now.Add(min(waitsAtMost, job.lease/3))
+		job.startDeadline = now.Add(min(maxPrefetchWait, job.lease/3))
 		w.waiting = append(w.waiting, job)
-		w.changes(job.waitsUntil)
+		w.scheduleAt(job.startDeadline)
 	}
 }
 
-// renew has a lease begin at a time. Two more calls may fail before it is over.
+// renew restarts the lease at the given time. Extending after a third of it leaves time for two more attempts.
 func (j *leasedJob) renew(from time.Time) {
-	j.until, j.extendAt = from.Add(j.lease), from.Add(j.lease/3)
+	j.expiresAt, j.extendAt = from.Add(j.lease), from.Add(j.lease/3)
 }
 
-// ended takes what a function made of its event.
-func (w *workload) ended(job *leasedJob, outcome *meridianv1.Settlement, now time.Time) {
+// onHandled records a handler's outcome and run time.
+func (w *workload) onHandled(job *leasedJob, outcome *meridianv1.Settlement, now time.Time) {
 	delete(w.running, job)
-	// At least something, so that it counts as known.
-	took := max(now.Sub(job.begun), time.Microsecond)
-	if w.pace == 0 {
-		w.pace = took
+	// Use at least 1 µs, because zero means that the average is unknown.
+	took := max(now.Sub(job.startedAt), time.Microsecond)
+	if w.avgHandlingTime == 0 {
+		w.avgHandlingTime = took
 	}
-	w.pace += (took - w.pace) / 8
-	w.atPace++
-	if !job.isOthers {
-		w.say(job, outcome)
-	}
-}
-
-// takesLonger: a function says that it needs so much longer from now.
-func (w *workload) takesLonger(job *leasedJob, duration time.Duration, now time.Time) {
-	if until := now.Add(duration); until.After(job.mayTakeUntil) {
-		job.mayTakeUntil = until
+	w.avgHandlingTime += (took - w.avgHandlingTime) / 8
+	w.prefetchBudget++
+	if !job.isReassigned {
+		w.enqueue(job, outcome)
 	}
 }
 
-// settled takes the answer to what was said at a time. It gives those functions' events that are others' by now.
-func (w *workload) settled(what []said, answers []*meridianv1.SettledLease, at time.Time) []*leasedJob {
+// extendDeadline lets a handler run for at least the given duration from now.
+func (w *workload) extendDeadline(job *leasedJob, duration time.Duration, now time.Time) {
+	if deadline := now.Add(duration); deadline.After(job.handlingDeadline) {
+		job.handlingDeadline = deadline
+	}
+}
+
+// onSettled applies the response to a Settle call that was sent at the given time. It returns the running jobs whose leases were lost.
+func (w *workload) onSettled(settlements []pendingSettlement, responses []*meridianv1.SettledLease, at time.Time) []*leasedJob {
 	w.isSettling = false
 	var lost []*leasedJob
-	for i, said := range what {
-		if !said.isExtension() {
+	for i, settlement := range settlements {
+		if !settlement.isExtension() {
 			continue
 		}
-		job := said.job
+		job := settlement.job
 		job.isExtending = false
 		switch {
-		case i < len(answers) && answers[i].GetError() == nil:
+		case i < len(responses) && responses[i].GetError() == nil:
 			job.renew(at)
-		case i < len(answers) && answers[i].GetError().GetReason() == string(ReasonLeaseLost):
+		case i < len(responses) && responses[i].GetError().GetReason() == string(ReasonLeaseLost):
 			if !job.isLost && w.running[job] {
 				lost = append(lost, job)
 			}
-			job.isLost, job.isOthers = true, true
+			job.isLost, job.isReassigned = true, true
 		default:
 			job.extendAt = job.extendAt.Add(job.lease / 3)
 		}
-		w.changes(job.extendAt)
+		w.scheduleAt(job.extendAt)
 	}
 	return lost
 }
 
-// unsettled: the cluster heard nothing, or that is not known. It is said again, unless the cluster refuses it: also an outcome whose lease is over
-// counts as long as nobody else has the event. It gives how many events' outcomes are lost.
-func (w *workload) unsettled(what []said, isRefused bool, now time.Time) int {
+// onSettleFailed requeues the outcomes of a failed Settle call, unless it was rejected or stopDeadline has passed. An outcome counts even
+// after its lease has expired, as long as no other worker has the event. It returns the number of dropped outcomes.
+func (w *workload) onSettleFailed(settlements []pendingSettlement, isRejected bool, now time.Time) int {
 	w.isSettling = false
-	if w.isStopping && len(w.running) == 0 && w.endsBy.IsZero() {
-		w.endsBy = now.Add(closeWithin)
+	if w.isStopping && len(w.running) == 0 && w.stopDeadline.IsZero() {
+		w.stopDeadline = now.Add(closeGracePeriod)
 	}
-	isTooLate := !w.endsBy.IsZero() && !now.Before(w.endsBy)
+	isTooLate := !w.stopDeadline.IsZero() && !now.Before(w.stopDeadline)
 	lost := 0
-	var again []said
-	for _, said := range what {
+	var retries []pendingSettlement
+	for _, settlement := range settlements {
 		switch {
-		case said.isExtension():
-			// Asked for anew, if its function still runs.
-			said.job.isExtending = false
-			w.changes(now)
-		case isRefused || isTooLate:
+		case settlement.isExtension():
+			// advance requests the extension again if the handler is still running.
+			settlement.job.isExtending = false
+			w.scheduleAt(now)
+		case isRejected || isTooLate:
 			lost++
 		default:
-			again = append(again, said)
+			retries = append(retries, settlement)
 		}
 	}
-	w.unsaid = append(again, w.unsaid...)
+	w.unsent = append(retries, w.unsent...)
 	return lost
 }
 
-// stop has it begin nothing any more. What waits goes back as if it had never come.
+// stop prevents new handlers from starting, and gives back waiting events without counting an attempt.
 func (w *workload) stop() {
 	w.isStopping = true
 	for _, job := range w.waiting {
-		w.say(job, untried())
+		w.enqueue(job, giveBackUntried())
 	}
 	w.waiting = nil
 }
 
-// fail stops it for a reason. The first one counts.
-func (w *workload) fail(why error) {
+// fail stops the worker with an error. Only the first error is kept.
+func (w *workload) fail(cause error) {
 	if w.failure == nil {
-		w.failure = why
+		w.failure = cause
 	}
 	w.stop()
 }
 
-// untried gives an event back at once, and does not count the try.
-func untried() *meridianv1.Settlement {
+// giveBackUntried returns a settlement that releases an event immediately, without counting an attempt.
+func giveBackUntried() *meridianv1.Settlement {
 	now := uint64(0)
 	return &meridianv1.Settlement{Outcome: &meridianv1.Settlement_GiveBack{GiveBack: &meridianv1.GiveBack{DelayMs: &now, Untried: true}}}
 }

@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// lostRegion is a scenario of services/sdk/scenarios/publishing; the README there says what it means.
-type lostRegion struct {
+// failoverScenario is a scenario in services/sdk/scenarios/publishing. The README there describes the format.
+type failoverScenario struct {
 	Says            string
 	RepeatElsewhere bool `json:"repeat_elsewhere"`
 	Steps           []struct {
@@ -23,16 +23,18 @@ type lostRegion struct {
 	Expect struct{ US, EU, Unknown []int }
 }
 
-// A region is lost, and the publisher goes on in another one, however the settings name them.
-func TestAnotherRegion(t *testing.T) {
-	eachScenario(t, "publishing/", func(t *testing.T, of *lostRegion) {
+// Failover works whether the regions are configured by endpoints or by a cluster.json.
+func TestPublisherFailsOverToAnotherRegion(t *testing.T) {
+	eachScenario(t, "publishing/", func(t *testing.T, spec *failoverScenario) {
 		t.Run("by endpoints", func(t *testing.T) {
-			of.play(t, func(here, there string) Settings { return Settings{Endpoints: []string{here, there}} })
+			spec.run(t, func(usEndpoint, euEndpoint string) Settings {
+				return Settings{Endpoints: []string{usEndpoint, euEndpoint}}
+			})
 		})
 		t.Run("by a cluster.json", func(t *testing.T) {
-			of.play(t, func(here, there string) Settings {
+			spec.run(t, func(usEndpoint, euEndpoint string) Settings {
 				file := filepath.Join(t.TempDir(), "cluster.json")
-				text := fmt.Sprintf(`{"regions":[{"name":"us","nodes":[{"endpoint":%q}]},{"name":"eu","nodes":[{"endpoint":%q}]}]}`, here, there)
+				text := fmt.Sprintf(`{"regions":[{"name":"us","nodes":[{"endpoint":%q}]},{"name":"eu","nodes":[{"endpoint":%q}]}]}`, usEndpoint, euEndpoint)
 				if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 					t.Fatal(err)
 				}
@@ -42,18 +44,18 @@ func TestAnotherRegion(t *testing.T) {
 	})
 }
 
-func (s *lostRegion) play(t *testing.T, settings func(here, there string) Settings) {
+func (s *failoverScenario) run(t *testing.T, settings func(usEndpoint, euEndpoint string) Settings) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	regions := map[string]*fakeNode{"us": newCalmNode(1, "us"), "eu": newCalmNode(1, "eu")}
-	here, stopHere := regions["us"].serve(t)
-	there, stopThere := regions["eu"].serve(t)
-	stops := map[string]func(){"us": stopHere, "eu": stopThere}
-	publisher, err := connected(t, settings(here, there)).NewPublisher(ctx, "s", PublisherOptions{RepeatElsewhere: s.RepeatElsewhere})
+	regions := map[string]*fakeNode{"us": newReliableNode(1, "us"), "eu": newReliableNode(1, "eu")}
+	usEndpoint, stopUS := regions["us"].serve(t)
+	euEndpoint, stopEU := regions["eu"].serve(t)
+	stops := map[string]func(){"us": stopUS, "eu": stopEU}
+	publisher, err := mustConnect(t, settings(usEndpoint, euEndpoint)).NewPublisher(ctx, "s", PublisherOptions{RepeatElsewhere: s.RepeatElsewhere})
 	if err != nil {
 		t.Fatal(err)
 	}
-	publisher.patience = 300 * time.Millisecond
+	publisher.failoverTimeout = 300 * time.Millisecond
 	var deliveries []Delivery
 	send := func(count int) {
 		for range count {
@@ -64,10 +66,10 @@ func (s *lostRegion) play(t *testing.T, settings func(here, there string) Settin
 			deliveries = append(deliveries, delivery)
 		}
 	}
-	until := func(so func() bool) {
-		for !so() {
+	until := func(condition func() bool) {
+		for !condition() {
 			if !sleep(ctx, time.Millisecond) {
-				t.Fatal("it does not come to that")
+				t.Fatal("timed out waiting for the condition")
 			}
 		}
 	}
@@ -81,22 +83,22 @@ func (s *lostRegion) play(t *testing.T, settings func(here, there string) Settin
 				}
 			}
 		case step.Silence != "":
-			regions[step.Silence].isSilent.Store(true)
+			regions[step.Silence].dropsResponses.Store(true)
 		case step.Send > 0:
 			send(step.Send)
 			for _, region := range regions {
-				until(func() bool { return !region.isSilent.Load() || region.stored() == len(deliveries) })
+				until(func() bool { return !region.dropsResponses.Load() || region.stored() == len(deliveries) })
 			}
 		case step.Lose != "":
 			stops[step.Lose]()
-			regions[step.Lose].isSilent.Store(false)
+			regions[step.Lose].dropsResponses.Store(false)
 			until(func() bool {
 				publisher.mu.Lock()
 				defer publisher.mu.Unlock()
-				return publisher.trouble != nil
+				return publisher.lastErr != nil
 			})
 		default:
-			t.Fatalf("a step that nobody knows: %+v", step)
+			t.Fatalf("unknown step: %+v", step)
 		}
 	}
 	var unknown []int
@@ -109,7 +111,7 @@ func (s *lostRegion) play(t *testing.T, settings func(here, there string) Settin
 		}
 	}
 	if !slices.Equal(unknown, s.Expect.Unknown) {
-		t.Errorf("it is unknown whether %v are stored", unknown)
+		t.Errorf("unexpected events with MayBeStored: %v", unknown)
 	}
 	for name, expected := range map[string][]int{"us": s.Expect.US, "eu": s.Expect.EU} {
 		if got := regions[name].numbers(t); !slices.Equal(got, expected) {
@@ -118,7 +120,7 @@ func (s *lostRegion) play(t *testing.T, settings func(here, there string) Settin
 	}
 }
 
-// numbers are the values of partition 0.
+// numbers returns the values in partition 0 as integers.
 func (n *fakeNode) numbers(t *testing.T) (numbers []int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

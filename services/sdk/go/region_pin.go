@@ -8,9 +8,9 @@ import (
 // regionPin keeps a queue worker or a group member in its region.
 type regionPin struct {
 	mu sync.Mutex
-	// The region that last answered a Receive or Heartbeat. Calls to other regions are refused, unless the queue or group is global.
+	// The region that last answered a Receive or Heartbeat. Calls to other regions are rejected, unless the queue or group is global.
 	region string
-	// The region that such a refusal named. Its nodes are asked until one of them fails.
+	// The region named in the last rejection. Its nodes are used until one of them fails.
 	redirect string
 }
 
@@ -37,9 +37,9 @@ func (p *regionPin) redirectTo(region string) {
 // pick returns the node for the next call, and whether it differs from the first endpoint.
 func (p *regionPin) pick(all *nodes) (picked *node, failedOver bool) {
 	if _, redirect := p.get(); redirect != "" && all.mayReach(redirect) {
-		picked = all.useIn(redirect)
+		picked = all.pickInRegion(redirect)
 	} else {
-		picked = all.use()
+		picked = all.pick()
 	}
 	return picked, picked != all.first()
 }
@@ -55,5 +55,5 @@ func (n *nodes) first() *node {
 func (n *nodes) mayReach(region string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return slices.ContainsFunc(n.all, func(other *node) bool { return other.region == region || !other.isPlaced() })
+	return slices.ContainsFunc(n.all, func(other *node) bool { return other.region == region || !other.hasKnownRegion() })
 }

@@ -1,3 +1,5 @@
+// Records the actions of scenario members, and checks the invariants of groups and queues.
+
 package meridian
 
 import (
@@ -8,12 +10,12 @@ import (
 	"testing"
 )
 
-// deed is what a member did with an event, or that it was killed.
-type deed struct {
+// memberAction records that a member tried, handled or failed an event, or was killed.
+type memberAction struct {
 	member string
-	what   string
+	kind   string
 	event  ConsumedEvent
-	// The event's own number.
+	// The event's value, which is its sequence number in the scenario.
 	number   int
 	isMarked bool
 	tries    uint32
@@ -26,44 +28,44 @@ const (
 	wasKilled = "killed"
 )
 
-// history has what members did, in its order.
+// history is the ordered log of all members' actions.
 type history struct {
 	mu      sync.Mutex
-	deeds   []deed
+	actions []memberAction
 	killed  map[string]bool
 	changed chan struct{}
 }
 
 func newHistory() *history { return &history{killed: map[string]bool{}, changed: make(chan struct{})} }
 
-// note takes nothing from those who are killed.
-func (h *history) note(deed deed) {
+// record appends an action, unless its member has been killed.
+func (h *history) record(action memberAction) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.killed[deed.member] {
+	if h.killed[action.member] {
 		return
 	}
-	if deed.what == wasKilled {
-		h.killed[deed.member] = true
+	if action.kind == wasKilled {
+		h.killed[action.member] = true
 	} else {
-		number, err := strconv.Atoi(string(deed.event.Value))
+		number, err := strconv.Atoi(string(action.event.Value))
 		if err != nil {
 			panic(err)
 		}
-		deed.number = number
+		action.number = number
 	}
-	h.deeds = append(h.deeds, deed)
+	h.actions = append(h.actions, action)
 	close(h.changed)
 	h.changed = make(chan struct{})
 }
 
-// until waits until it is so. False: the context ended before.
-func (h *history) until(ctx context.Context, so func() bool) bool {
+// waitUntil waits for a condition. It returns false if the context ends first.
+func (h *history) waitUntil(ctx context.Context, condition func() bool) bool {
 	for {
 		h.mu.Lock()
-		isSo, changed := so(), h.changed
+		isMet, changed := condition(), h.changed
 		h.mu.Unlock()
-		if isSo {
+		if isMet {
 			return true
 		}
 		select {
@@ -74,23 +76,23 @@ func (h *history) until(ctx context.Context, so func() bool) bool {
 	}
 }
 
-// finished is how many events a member has finished, whatever came of them.
+// finished returns the number of events that a member has handled or failed.
 func (h *history) finished(member string) int {
 	count := 0
-	for _, deed := range h.deeds {
-		if deed.member == member && (deed.what == handled || deed.what == failed) {
+	for _, action := range h.actions {
+		if action.member == member && (action.kind == handled || action.kind == failed) {
 			count++
 		}
 	}
 	return count
 }
 
-// handled are the numbers of all events that are.
+// handled returns the sorted numbers of all handled events.
 func (h *history) handled() []int {
 	var numbers []int
-	for _, deed := range h.deeds {
-		if deed.what == handled {
-			numbers = append(numbers, deed.number)
+	for _, action := range h.actions {
+		if action.kind == handled {
+			numbers = append(numbers, action.number)
 		}
 	}
 	slices.Sort(numbers)
@@ -100,52 +102,52 @@ func (h *history) handled() []int {
 func (h *history) checkGroup(t *testing.T, mayRepeat bool) {
 	t.Helper()
 	next, seen := map[Lane]uint64{}, map[int]bool{}
-	for _, deed := range h.deeds {
-		if deed.what != handled {
+	for _, action := range h.actions {
+		if action.kind != handled {
 			continue
 		}
-		if deed.event.Offset < next[deed.event.Lane] && !deed.isMarked {
-			t.Errorf("%s handled event %d behind its successors, and it was not marked", deed.member, deed.number)
+		if action.event.Offset < next[action.event.Lane] && !action.isMarked {
+			t.Errorf("%s handled event %d out of order without MayBeRepeated", action.member, action.number)
 		}
-		if !mayRepeat && (seen[deed.number] || deed.isMarked) {
-			t.Errorf("%s handled event %d again", deed.member, deed.number)
+		if !mayRepeat && (seen[action.number] || action.isMarked) {
+			t.Errorf("%s handled event %d again", action.member, action.number)
 		}
-		next[deed.event.Lane] = max(next[deed.event.Lane], deed.event.Offset+1)
-		seen[deed.number] = true
+		next[action.event.Lane] = max(next[action.event.Lane], action.event.Offset+1)
+		seen[action.number] = true
 	}
 }
 
-// checkQueue knows events of one key by their distance; 0: there is no order.
+// checkQueue verifies exclusive leases, attempt counts and key order. Events n and n+keys share a key; if keys is 0, order is not checked.
 func (h *history) checkQueue(t *testing.T, keys int) {
 	t.Helper()
 	holders, doneBy, tries := map[int]string{}, map[int]string{}, map[int]uint32{}
-	for _, deed := range h.deeds {
-		number := deed.number
-		switch deed.what {
+	for _, action := range h.actions {
+		number := action.number
+		switch action.kind {
 		case wasKilled:
 			for held, by := range holders {
-				if by == deed.member {
+				if by == action.member {
 					delete(holders, held)
 				}
 			}
 		case tried:
 			if other, isHeld := holders[number]; isHeld {
-				t.Errorf("%s got event %d, which %s has", deed.member, number, other)
+				t.Errorf("%s got event %d, which %s has", action.member, number, other)
 			}
 			if by, isDone := doneBy[number]; isDone && !h.killed[by] {
-				t.Errorf("%s got event %d, which %s had handled", deed.member, number, by)
+				t.Errorf("%s got event %d, which %s had handled", action.member, number, by)
 			}
-			if before := tries[number]; deed.tries <= before || deed.tries > before+1 && len(h.killed) == 0 {
-				t.Errorf("%s got event %d as try %d after try %d", deed.member, number, deed.tries, before)
+			if before := tries[number]; action.tries <= before || action.tries > before+1 && len(h.killed) == 0 {
+				t.Errorf("%s got event %d as try %d after try %d", action.member, number, action.tries, before)
 			}
 			if _, isBegun := tries[number+keys]; keys > 0 && isBegun {
-				t.Errorf("%s got event %d after the next one of its key", deed.member, number)
+				t.Errorf("%s got event %d after the next one of its key", action.member, number)
 			}
-			holders[number], tries[number] = deed.member, deed.tries
+			holders[number], tries[number] = action.member, action.tries
 		default:
 			delete(holders, number)
-			if deed.what == handled {
-				doneBy[number] = deed.member
+			if action.kind == handled {
+				doneBy[number] = action.member
 			}
 		}
 	}

@@ -1,3 +1,5 @@
+// Runs the group and queue scenarios that all clients share.
+
 package meridian
 
 import (
@@ -19,7 +21,7 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// The scenarios that every client runs; their README says what they mean.
+// Directory of the scenarios that every client runs. Its README describes the format.
 const scenarios = "../scenarios/"
 
 const scenarioName = "work"
@@ -49,8 +51,8 @@ type scenario struct {
 	}
 }
 
-// eachScenario runs a test for all files whose names begin so, each read as that type has it.
-func eachScenario[T any](t *testing.T, prefix string, run func(t *testing.T, of *T)) {
+// eachScenario decodes each scenario file with the given prefix into a T, and runs it as a subtest.
+func eachScenario[T any](t *testing.T, prefix string, run func(t *testing.T, spec *T)) {
 	paths, err := filepath.Glob(scenarios + prefix + "*.json")
 	if err != nil || len(paths) == 0 {
 		t.Fatalf("no scenarios: %v", err)
@@ -61,32 +63,32 @@ func eachScenario[T any](t *testing.T, prefix string, run func(t *testing.T, of 
 			if err != nil {
 				t.Fatal(err)
 			}
-			of := new(T)
+			spec := new(T)
 			reader := json.NewDecoder(bytes.NewReader(text))
-			// What this runner does not know it would leave out.
+			// Fail on unknown fields, which this runner would otherwise skip silently.
 			reader.DisallowUnknownFields()
-			if err := reader.Decode(of); err != nil {
+			if err := reader.Decode(spec); err != nil {
 				t.Fatal(err)
 			}
-			run(t, of)
+			run(t, spec)
 		})
 	}
 }
 
 func TestQueueScenarios(t *testing.T) {
-	eachScenario(t, "queue-", func(t *testing.T, of *scenario) {
-		inQueue(t, of.Partitions, func(t *testing.T, _ *fakeQueue, connect func() *Client) { play(t, of, connect) })
+	eachScenario(t, "queue-", func(t *testing.T, spec *scenario) {
+		withFakeQueue(t, spec.Partitions, func(t *testing.T, _ *fakeQueue, connect func() *Client) { runScenario(t, spec, connect) })
 	})
 }
 
 func TestLiveScenarios(t *testing.T) {
-	eachScenario(t, "", func(t *testing.T, of *scenario) {
-		play(t, of, func() *Client { return connected(t, Settings{}) })
+	eachScenario(t, "", func(t *testing.T, spec *scenario) {
+		runScenario(t, spec, func() *Client { return mustConnect(t, Settings{}) })
 	})
 }
 
-// stage is where a scenario is played.
-type stage struct {
+// scenarioRunner holds the state of a running scenario.
+type scenarioRunner struct {
 	*scenario
 	*history
 	t       *testing.T
@@ -94,7 +96,7 @@ type stage struct {
 	client  *Client
 	stream  string
 	members map[string]*scenarioMember
-	// How many events are published, and among how many keys; 0: those have no order.
+	// Number of published events, and of distinct keys. keys is 0 if the events are unordered.
 	published, keys int
 	isOrdered       bool
 }
@@ -102,21 +104,21 @@ type stage struct {
 // scenarioMember is a member of a group, or a queue's worker.
 type scenarioMember struct {
 	client *Client
-	// One for each event that it may finish. Closed: all.
-	may   chan struct{}
-	stop  context.CancelFunc
-	ended chan error
+	// Each permit lets the member finish one event. Closing the channel removes the limit.
+	permits chan struct{}
+	stop    context.CancelFunc
+	ended   chan error
 }
 
-func play(t *testing.T, of *scenario, connect func() *Client) {
+func runScenario(t *testing.T, spec *scenario, connect func() *Client) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	s := &stage{
-		scenario: of, history: newHistory(), t: t, connect: connect, client: connect(), members: map[string]*scenarioMember{},
+	s := &scenarioRunner{
+		scenario: spec, history: newHistory(), t: t, connect: connect, client: connect(), members: map[string]*scenarioMember{},
 		stream: "scenario-" + strings.ReplaceAll(filepath.Base(t.Name()), "_", "-"),
 	}
 	s.prepare(ctx)
-	for _, step := range of.Steps {
+	for _, step := range spec.Steps {
 		switch {
 		case step.Publish > 0:
 			s.publish(ctx, step.Publish, step.Keys)
@@ -124,36 +126,36 @@ func play(t *testing.T, of *scenario, connect func() *Client) {
 			s.members[step.Join] = s.join(step.Join, max(step.Concurrency, 1))
 		case step.Handle > 0:
 			member, wanted := s.members[step.By], 0
-			s.until(ctx, func() bool { wanted = s.finished(step.By) + step.Handle; return true })
+			s.waitUntil(ctx, func() bool { wanted = s.finished(step.By) + step.Handle; return true })
 			for range step.Handle {
-				member.may <- struct{}{}
+				member.permits <- struct{}{}
 			}
 			s.await(ctx, step.By+" is slow", func() bool { return s.finished(step.By) >= wanted })
 		case step.Leave != "":
 			s.leave(step.Leave)
 		case step.Kill != "":
 			member := s.members[step.Kill]
-			s.note(deed{member: step.Kill, what: wasKilled})
+			s.record(memberAction{member: step.Kill, kind: wasKilled})
 			_ = member.client.Close()
-			close(member.may)
+			close(member.permits)
 			<-member.ended
 			delete(s.members, step.Kill)
 		default:
-			t.Fatalf("a step that nobody knows: %+v", step)
+			t.Fatalf("unknown step: %+v", step)
 		}
 	}
 	for _, member := range s.members {
-		close(member.may)
-		member.may = nil
+		close(member.permits)
+		member.permits = nil
 	}
 	var all []int
 	for number := range s.published {
-		if !slices.Contains(of.Expect.Dead, number) {
+		if !slices.Contains(spec.Expect.Dead, number) {
 			all = append(all, number)
 		}
 	}
 	s.await(ctx, "events are left out", func() bool { return slices.Equal(s.handled(), all) })
-	for len(of.Expect.Dead) > len(s.deadLetters(ctx)) {
+	for len(spec.Expect.Dead) > len(s.deadLetters(ctx)) {
 		if !sleep(ctx, 100*time.Millisecond) {
 			t.Fatalf("the dead letters are %v", s.deadLetters(t.Context()))
 		}
@@ -164,24 +166,24 @@ func play(t *testing.T, of *scenario, connect func() *Client) {
 	if got := s.handled(); !slices.Equal(got, all) {
 		t.Errorf("handled: %v", got)
 	}
-	if of.Queue == nil {
-		s.checkGroup(t, of.Expect.Repeats == nil || *of.Expect.Repeats)
+	if spec.Queue == nil {
+		s.checkGroup(t, spec.Expect.Repeats == nil || *spec.Expect.Repeats)
 		return
 	}
 	s.checkQueue(t, s.keys)
-	if dead := s.deadLetters(ctx); !slices.Equal(dead, of.Expect.Dead) {
-		t.Errorf("the dead letters are %v, and not %v", dead, of.Expect.Dead)
+	if dead := s.deadLetters(ctx); !slices.Equal(dead, spec.Expect.Dead) {
+		t.Errorf("the dead letters are %v, and not %v", dead, spec.Expect.Dead)
 	}
 }
 
-func (s *stage) await(ctx context.Context, otherwise string, so func() bool) {
+func (s *scenarioRunner) await(ctx context.Context, otherwise string, condition func() bool) {
 	s.t.Helper()
-	if !s.until(ctx, so) {
+	if !s.waitUntil(ctx, condition) {
 		s.t.Fatalf("%s: of %d events these are handled: %v", otherwise, s.published, s.handled())
 	}
 }
 
-func (s *stage) prepare(ctx context.Context) {
+func (s *scenarioRunner) prepare(ctx context.Context) {
 	name, err := s.client.Stream(ctx, s.stream)
 	if err != nil {
 		s.t.Fatal(err)
@@ -204,7 +206,7 @@ func (s *stage) prepare(ctx context.Context) {
 	s.isOrdered = settings.GetOrderedByKey()
 }
 
-func (s *stage) publish(ctx context.Context, count, keys int) {
+func (s *scenarioRunner) publish(ctx context.Context, count, keys int) {
 	publisher, err := s.client.NewPublisher(ctx, s.stream, PublisherOptions{})
 	if err != nil {
 		s.t.Fatal(err)
@@ -230,11 +232,11 @@ func (s *stage) publish(ctx context.Context, count, keys int) {
 	}
 }
 
-// join has a member begin, as a process of its own.
-func (s *stage) join(name string, concurrency int) *scenarioMember {
+// join starts a member with its own client.
+func (s *scenarioRunner) join(name string, concurrency int) *scenarioMember {
 	ctx, stop := context.WithCancel(s.t.Context())
-	member := &scenarioMember{client: s.connect(), may: make(chan struct{}, 1000), stop: stop, ended: make(chan error, 1)}
-	may := member.may
+	member := &scenarioMember{client: s.connect(), permits: make(chan struct{}, 1000), stop: stop, ended: make(chan error, 1)}
+	permits := member.permits
 	if s.Queue == nil {
 		options := GroupOptions{}
 		if s.Group != nil {
@@ -244,7 +246,7 @@ func (s *stage) join(name string, concurrency int) *scenarioMember {
 		if err != nil {
 			s.t.Fatal(err)
 		}
-		go func() { member.ended <- s.consume(ctx, name, consumer, may) }()
+		go func() { member.ended <- s.consume(ctx, name, consumer, permits) }()
 		return member
 	}
 	worker, err := member.client.NewQueueWorker(s.stream, scenarioName, WorkerOptions{Concurrency: concurrency, Name: name})
@@ -252,12 +254,12 @@ func (s *stage) join(name string, concurrency int) *scenarioMember {
 		s.t.Fatal(err)
 	}
 	go func() {
-		member.ended <- worker.Run(ctx, func(_ context.Context, job *Job) error { return s.handle(name, job, may) })
+		member.ended <- worker.Run(ctx, func(_ context.Context, job *Job) error { return s.handle(name, job, permits) })
 	}()
 	return member
 }
 
-func (s *stage) consume(ctx context.Context, name string, consumer *GroupConsumer, may <-chan struct{}) error {
+func (s *scenarioRunner) consume(ctx context.Context, name string, consumer *GroupConsumer, permits <-chan struct{}) error {
 	for event, err := range consumer.Events(ctx) {
 		if errors.Is(err, context.Canceled) {
 			break
@@ -265,19 +267,19 @@ func (s *stage) consume(ctx context.Context, name string, consumer *GroupConsume
 		if err != nil {
 			return err
 		}
-		does := deed{member: name, what: tried, event: event.ConsumedEvent, isMarked: event.MayBeRepeated}
-		s.note(does)
-		<-may
-		does.what = handled
-		s.note(does)
+		action := memberAction{member: name, kind: tried, event: event.ConsumedEvent, isMarked: event.MayBeRepeated}
+		s.record(action)
+		<-permits
+		action.kind = handled
+		s.record(action)
 	}
 	return consumer.Close(ctx)
 }
 
-func (s *stage) handle(name string, job *Job, may <-chan struct{}) error {
-	does := deed{member: name, what: tried, event: job.ConsumedEvent, tries: job.Tries}
-	s.note(does)
-	<-may
+func (s *scenarioRunner) handle(name string, job *Job, permits <-chan struct{}) error {
+	action := memberAction{member: name, kind: tried, event: job.ConsumedEvent, tries: job.Tries}
+	s.record(action)
+	<-permits
 	number, err := strconv.Atoi(string(job.Value))
 	switch {
 	case err != nil:
@@ -286,29 +288,29 @@ func (s *stage) handle(name string, job *Job, may <-chan struct{}) error {
 	case job.Tries <= s.Fails[number]:
 		err = errors.New("not this time")
 	}
-	does.what = handled
+	action.kind = handled
 	if err != nil {
-		does.what = failed
+		action.kind = failed
 	}
-	s.note(does)
+	s.record(action)
 	return err
 }
 
-// leave has a member stop, and waits until it has finished what it has begun.
-func (s *stage) leave(name string) {
+// leave stops a member and waits for its running handlers.
+func (s *scenarioRunner) leave(name string) {
 	member := s.members[name]
 	delete(s.members, name)
 	member.stop()
-	if member.may != nil {
-		close(member.may)
+	if member.permits != nil {
+		close(member.permits)
 	}
 	if err := <-member.ended; err != nil {
 		s.t.Errorf("%s ended with %v", name, err)
 	}
 }
 
-// deadLetters are the numbers of their events.
-func (s *stage) deadLetters(ctx context.Context) (dead []int) {
+// deadLetters returns the sorted numbers of the dead-lettered events.
+func (s *scenarioRunner) deadLetters(ctx context.Context) (dead []int) {
 	if s.Queue == nil {
 		return nil
 	}

@@ -1,3 +1,5 @@
+// Resolves endpoints and credentials from Settings, the environment, contexts and cluster files.
+
 package meridian
 
 import (
@@ -7,11 +9,11 @@ import (
 	"strings"
 )
 
-// Stand in for the settings of these names.
+// Environment variables that provide defaults for Settings.Cluster, Endpoints and Context.
 const (
-	clusterVariable  = "MERIDIAN_CLUSTER"
-	endpointVariable = "MERIDIAN_ENDPOINT"
-	contextVariable  = "MERIDIAN_CONTEXT"
+	clusterEnv  = "MERIDIAN_CLUSTER"
+	endpointEnv = "MERIDIAN_ENDPOINT"
+	contextEnv  = "MERIDIAN_CONTEXT"
 )
 
 // Settings specifies the cluster to connect to and the credentials to use. As in the CLI, empty fields are filled from MERIDIAN_*
@@ -40,49 +42,49 @@ type Settings struct {
 	KeyFile  string
 }
 
-// place is where a node is.
-type place struct {
+// endpoint is the address of a node's client listener.
+type endpoint struct {
 	// host:port
 	address string
 	isTLS   bool
 	region  string
 }
 
-// resolved is all that was said, put together.
-type resolved struct {
-	places      []place
+// resolvedSettings is the result of merging Settings, the environment, the context and the cluster file.
+type resolvedSettings struct {
+	endpoints   []endpoint
 	tenant      string
 	credentials credentials
-	// The context in use, if the cluster was named without it, and nothing says who calls: what it has for that was left out.
-	leftOut string
+	// Name of the current context, if its credentials were ignored because the cluster was specified separately and without an identity.
+	unusedContext string
 }
 
-// named is a cluster by what names it.
-type named struct {
+// clusterSource specifies a cluster, either by the path of a cluster.json or by endpoints.
+type clusterSource struct {
 	cluster   string
 	endpoints []string
 }
 
-func (n named) isNobody() bool { return n.cluster == "" && len(n.endpoints) == 0 }
+func (n clusterSource) isEmpty() bool { return n.cluster == "" && len(n.endpoints) == 0 }
 
-func (s Settings) resolve() (resolved, error) { return s.resolveWith(os.Getenv, loadContexts) }
+func (s Settings) resolve() (resolvedSettings, error) { return s.resolveWith(os.Getenv, loadContexts) }
 
-func (s Settings) resolveWith(variable func(string) string, load func(func(string) string) (contexts, error)) (resolved, error) {
-	none := resolved{}
+func (s Settings) resolveWith(getenv func(string) string, load func(func(string) string) (contexts, error)) (resolvedSettings, error) {
+	none := resolvedSettings{}
 	if s.Cluster != "" && len(s.Endpoints) > 0 {
-		return none, badSettings("Cluster and Endpoints are both set; set only one of them")
+		return none, settingsError("Cluster and Endpoints are both set; set only one of them")
 	}
 	if s.Region != "" && len(s.Endpoints) > 0 {
-		return none, badSettings("Region chooses a region from a cluster.json and cannot be combined with endpoints; list only that region's nodes in Endpoints and leave Region out")
+		return none, settingsError("Region chooses a region from a cluster.json and cannot be combined with endpoints; list only that region's nodes in Endpoints and leave Region out")
 	}
-	own, err := s.credentials()
+	explicit, err := s.credentials()
 	if err != nil {
 		return none, err
 	}
 
 	var chosen *savedContext
 	if s.Context != "" {
-		all, err := load(variable)
+		all, err := load(getenv)
 		if err != nil {
 			return none, err
 		}
@@ -90,24 +92,24 @@ func (s Settings) resolveWith(variable func(string) string, load func(func(strin
 			return none, err
 		}
 	}
-	var whom named
-	isSet := true
+	var target clusterSource
+	isExplicit := true
 	switch {
 	case s.Cluster != "":
-		whom.cluster = s.Cluster
+		target.cluster = s.Cluster
 	case len(s.Endpoints) > 0:
-		whom.endpoints = s.Endpoints
+		target.endpoints = s.Endpoints
 	case chosen != nil:
-		whom = chosen.names()
+		target = chosen.source()
 	default:
-		isSet = false
-		if whom, chosen, err = found(variable, load); err != nil {
+		isExplicit = false
+		if target, chosen, err = sourceFromEnv(getenv, load); err != nil {
 			return none, err
 		}
 	}
-	if whom.isNobody() {
-		return none, badSettings("no cluster specified; set Settings.Endpoints or Cluster, set %s or %s, or create a context with `meridian context add`",
-			endpointVariable, clusterVariable)
+	if target.isEmpty() {
+		return none, settingsError("no cluster specified; set Settings.Endpoints or Cluster, set %s or %s, or create a context with `meridian context add`",
+			endpointEnv, clusterEnv)
 	}
 
 	context := savedContext{}
@@ -118,91 +120,91 @@ func (s Settings) resolveWith(variable func(string) string, load func(func(strin
 	if region == "" && s.Cluster == "" {
 		region = context.Region
 	}
-	belonging := context.credentials()
-	answer := resolved{tenant: s.Tenant}
-	if answer.tenant == "" {
-		answer.tenant = context.Tenant
+	clusterCredentials := context.credentials()
+	result := resolvedSettings{tenant: s.Tenant}
+	if result.tenant == "" {
+		result.tenant = context.Tenant
 	}
 	var file clusterFile
-	if whom.cluster != "" {
-		if file, err = readClusterFile(whom.cluster); err != nil {
+	if target.cluster != "" {
+		if file, err = readClusterFile(target.cluster); err != nil {
 			return none, err
 		}
-		belonging = belonging.or(file.credentials(whom.cluster))
+		clusterCredentials = clusterCredentials.withFallback(file.credentials(target.cluster))
 	} else if region != "" {
-		return none, badSettings("a region can be selected only from a cluster.json, but endpoints are configured; list only that region's endpoints and leave Region out")
+		return none, settingsError("a region can be selected only from a cluster.json, but endpoints are configured; list only that region's endpoints and leave Region out")
 	}
-	environment, err := credentialsOfEnvironment(variable)
+	environment, err := credentialsFromEnv(getenv)
 	if err != nil {
 		return none, err
 	}
-	if isSet {
-		answer.credentials = own.or(belonging.or(environment))
+	if isExplicit {
+		result.credentials = explicit.withFallback(clusterCredentials.withFallback(environment))
 	} else {
-		answer.credentials = own.or(environment.or(belonging))
+		result.credentials = explicit.withFallback(environment.withFallback(clusterCredentials))
 	}
-	if chosen == nil && !answer.credentials.nameSomebody() {
-		answer.leftOut = unused(variable, load)
+	if chosen == nil && !result.credentials.hasIdentity() {
+		result.unusedContext = unusedContextName(getenv, load)
 	}
-	if whom.cluster != "" {
-		answer.places, err = file.places(region, answer.credentials.areForTLS())
+	if target.cluster != "" {
+		result.endpoints, err = file.endpoints(region, result.credentials.requireTLS())
 	} else {
-		answer.places, err = placesOf(whom.endpoints, "", answer.credentials.areForTLS())
+		result.endpoints, err = parseEndpoints(target.endpoints, "", result.credentials.requireTLS())
 	}
 	if err != nil {
 		return none, err
 	}
-	if own.areForTLS() && whom.cluster == "" {
-		if at := slices.IndexFunc(answer.places, func(p place) bool { return !p.isTLS }); at >= 0 {
-			return none, badSettings("CAFile and CertFile require TLS, but endpoint http://%s is plaintext; use https://%s",
-				answer.places[at].address, answer.places[at].address)
+	if explicit.requireTLS() && target.cluster == "" {
+		if index := slices.IndexFunc(result.endpoints, func(p endpoint) bool { return !p.isTLS }); index >= 0 {
+			return none, settingsError("CAFile and CertFile require TLS, but endpoint http://%s is plaintext; use https://%s",
+				result.endpoints[index].address, result.endpoints[index].address)
 		}
 	}
-	return answer, nil
+	return result, nil
 }
 
-// found is what the environment names, or else the context in use.
-func found(variable func(string) string, load func(func(string) string) (contexts, error)) (named, *savedContext, error) {
+// sourceFromEnv returns the cluster that the environment specifies, or else that of the current context.
+func sourceFromEnv(getenv func(string) string, load func(func(string) string) (contexts, error)) (clusterSource, *savedContext, error) {
 	var set []string
-	for _, name := range []string{clusterVariable, endpointVariable, contextVariable} {
-		if variable(name) != "" {
+	for _, name := range []string{clusterEnv, endpointEnv, contextEnv} {
+		if getenv(name) != "" {
 			set = append(set, name)
 		}
 	}
 	if len(set) > 1 {
-		return named{}, nil, badSettings("%s and %s are both set; unset one of them, or specify the cluster in Settings", set[0], set[1])
+		return clusterSource{}, nil, settingsError("%s and %s are both set; unset one of them, or specify the cluster in Settings", set[0], set[1])
 	}
-	if file := variable(clusterVariable); file != "" {
-		return named{cluster: file}, nil, nil
+	if file := getenv(clusterEnv); file != "" {
+		return clusterSource{cluster: file}, nil, nil
 	}
-	if urls := variable(endpointVariable); urls != "" {
-		return named{endpoints: []string{urls}}, nil, nil
+	if urls := getenv(endpointEnv); urls != "" {
+		return clusterSource{endpoints: []string{urls}}, nil, nil
 	}
-	all, err := load(variable)
+	all, err := load(getenv)
 	if err != nil {
-		return named{}, nil, err
+		return clusterSource{}, nil, err
 	}
-	name := variable(contextVariable)
+	name := getenv(contextEnv)
 	if name == "" {
 		name = all.Current
 	}
 	if name == "" {
-		return named{}, nil, nil
+		return clusterSource{}, nil, nil
 	}
 	chosen, err := all.get(name)
 	if err != nil {
-		return named{}, nil, err
+		return clusterSource{}, nil, err
 	}
-	return chosen.names(), chosen, nil
+	return chosen.source(), chosen, nil
 }
 
-// unused is the context that would be meant if nothing else named a cluster, if it says how to come in. No fault of its file matters here.
-func unused(variable func(string) string, load func(func(string) string) (contexts, error)) string {
-	all, err := load(variable)
+// unusedContextName returns the name of the default context if it has credentials. Errors in the contexts file are ignored.
+func unusedContextName(getenv func(string) string, load func(func(string) string) (contexts, error)) string {
+	all, err := load(getenv)
 	if err != nil {
 		return ""
 	}
-	name := variable(contextVariable)
+	name := getenv(contextEnv)
 	if name == "" {
 		name = all.Current
 	}
@@ -212,25 +214,25 @@ func unused(variable func(string) string, load func(func(string) string) (contex
 	return name
 }
 
-// placesOf reads endpoints: https://HOST:PORT, http://HOST:PORT or HOST:PORT, several with commas between.
-func placesOf(endpoints []string, region string, isTLS bool) ([]place, error) {
-	var places []place
+// parseEndpoints parses comma-separated lists of https://HOST:PORT, http://HOST:PORT or HOST:PORT.
+func parseEndpoints(endpoints []string, region string, isTLS bool) ([]endpoint, error) {
+	var parsed []endpoint
 	for _, list := range endpoints {
 		for text := range strings.SplitSeq(list, ",") {
-			place, err := placeOf(strings.TrimSpace(text), isTLS)
+			endpoint, err := parseEndpoint(strings.TrimSpace(text), isTLS)
 			if err != nil {
 				return nil, err
 			}
-			place.region = region
-			places = append(places, place)
+			endpoint.region = region
+			parsed = append(parsed, endpoint)
 		}
 	}
-	return places, nil
+	return parsed, nil
 }
 
-func placeOf(text string, isTLS bool) (place, error) {
-	refuse := func(why string) (place, error) {
-		return place{}, badSettings("invalid endpoint %q (%s): expected https://HOST:PORT or http://HOST:PORT", text, why)
+func parseEndpoint(text string, isTLS bool) (endpoint, error) {
+	reject := func(problem string) (endpoint, error) {
+		return endpoint{}, settingsError("invalid endpoint %q (%s): expected https://HOST:PORT or http://HOST:PORT", text, problem)
 	}
 	whole := text
 	if !strings.Contains(text, "://") {
@@ -239,23 +241,23 @@ func placeOf(text string, isTLS bool) (place, error) {
 			whole = "https://" + text
 		}
 	}
-	at, err := url.Parse(whole)
+	parsed, err := url.Parse(whole)
 	switch {
 	case err != nil:
-		return refuse(err.Error())
-	case at.Scheme != "https" && at.Scheme != "http":
-		return refuse("only https:// and http:// are supported")
-	case at.Hostname() == "":
-		return refuse("it has no host")
-	case at.Port() == "":
-		return refuse("it has no port")
-	case strings.Trim(at.Path, "/") != "" || at.User != nil || at.RawQuery != "":
-		return refuse("it must not have a path, query or user name")
+		return reject(err.Error())
+	case parsed.Scheme != "https" && parsed.Scheme != "http":
+		return reject("only https:// and http:// are supported")
+	case parsed.Hostname() == "":
+		return reject("it has no host")
+	case parsed.Port() == "":
+		return reject("it has no port")
+	case strings.Trim(parsed.Path, "/") != "" || parsed.User != nil || parsed.RawQuery != "":
+		return reject("it must not have a path, query or user name")
 	}
-	return place{address: at.Host, isTLS: at.Scheme == "https"}, nil
+	return endpoint{address: parsed.Host, isTLS: parsed.Scheme == "https"}, nil
 }
 
-func (p place) String() string {
+func (p endpoint) String() string {
 	if p.isTLS {
 		return "https://" + p.address
 	}

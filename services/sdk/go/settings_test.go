@@ -23,15 +23,15 @@ tenant = "other"
 api_key_file = "other"
 `
 
-// resolvedWith has a home folder with two contexts, of which `one` is in use.
-func resolvedWith(t *testing.T, settings Settings, set map[string]string) (resolved, error) {
+// resolvedWith resolves settings with a home directory that has two contexts. The current context is `one`.
+func resolvedWith(t *testing.T, settings Settings, set map[string]string) (resolvedSettings, error) {
 	t.Helper()
 	home := t.TempDir()
-	folder := filepath.Join(home, ".config", "meridian")
-	if err := os.MkdirAll(folder, 0o700); err != nil {
+	dir := filepath.Join(home, ".config", "meridian")
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(folder, "contexts.toml"), []byte(savedContexts), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "contexts.toml"), []byte(savedContexts), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	return settings.resolveWith(func(name string) string {
@@ -42,47 +42,47 @@ func resolvedWith(t *testing.T, settings Settings, set map[string]string) (resol
 	}, loadContexts)
 }
 
-// The same rules as the command's, in the same cases: services/cli/src/settings.rs.
-func TestWhomToTalkTo(t *testing.T) {
+// These cases mirror the CLI's tests in services/cli/src/settings.rs.
+func TestSettingsPrecedence(t *testing.T) {
 	at := func(endpoint string) Settings { return Settings{Endpoints: []string{endpoint}} }
 	for _, row := range []struct {
-		name     string
-		settings Settings
-		set      map[string]string
-		at       string
-		key      string
-		leftOut  string
+		name          string
+		settings      Settings
+		set           map[string]string
+		at            string
+		key           string
+		unusedContext string
 	}{
-		{"the context in use", Settings{}, nil, "one:1", "one", ""},
-		{"the environment goes before it", Settings{}, map[string]string{"MERIDIAN_ENDPOINT": "a:1, b:1"}, "a:1 b:1", "", "one"},
-		{"settings go before both", Settings{Context: "other"}, map[string]string{"MERIDIAN_ENDPOINT": "a:1"}, "other:1", "other", ""},
-		{"a key is shown to its own cluster alone", at("https://c:1"), nil, "c:1", "", "one"},
-		{"unless that is asked for", Settings{Endpoints: []string{"https://c:1"}, Context: "other"}, nil, "c:1", "other", ""},
+		{"uses the current context", Settings{}, nil, "one:1", "one", ""},
+		{"the environment overrides the current context", Settings{}, map[string]string{"MERIDIAN_ENDPOINT": "a:1, b:1"}, "a:1 b:1", "", "one"},
+		{"settings override the environment", Settings{Context: "other"}, map[string]string{"MERIDIAN_ENDPOINT": "a:1"}, "other:1", "other", ""},
+		{"a context's key is not sent to other endpoints", at("https://c:1"), nil, "c:1", "", "one"},
+		{"a named context's key is sent to explicit endpoints", Settings{Endpoints: []string{"https://c:1"}, Context: "other"}, nil, "c:1", "other", ""},
 		{"the environment chooses a context", Settings{}, map[string]string{"MERIDIAN_CONTEXT": "other"}, "other:1", "other", ""},
-		{"a key of the environment goes before the context in use", Settings{}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"}, "one:1", "own", ""},
-		{"and behind a context that is named", Settings{Context: "other"}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"}, "other:1", "other", ""},
-		{"what is set goes before all", Settings{Context: "other", APIKeyFile: "said"}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"}, "other:1", "said", ""},
+		{"the environment's key overrides the current context", Settings{}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"}, "one:1", "own", ""},
+		{"a named context overrides the environment's key", Settings{Context: "other"}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"}, "other:1", "other", ""},
+		{"an explicit key overrides all others", Settings{Context: "other", APIKeyFile: "said"}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"}, "other:1", "said", ""},
 	} {
 		got, err := resolvedWith(t, row.settings, row.set)
 		if err != nil {
 			t.Errorf("%s: %v", row.name, err)
 			continue
 		}
-		var places []string
-		for _, place := range got.places {
-			places = append(places, place.address)
+		var addresses []string
+		for _, endpoint := range got.endpoints {
+			addresses = append(addresses, endpoint.address)
 		}
-		if strings.Join(places, " ") != row.at || got.credentials.APIKeyFile != row.key || got.leftOut != row.leftOut {
+		if strings.Join(addresses, " ") != row.at || got.credentials.APIKeyFile != row.key || got.unusedContext != row.unusedContext {
 			t.Errorf("%s: %+v", row.name, got)
 		}
 	}
 }
 
-func TestWhatIsRefused(t *testing.T) {
+func TestRejectsInvalidSettings(t *testing.T) {
 	for _, row := range []struct {
 		settings Settings
 		set      map[string]string
-		says     string
+		message  string
 	}{
 		{Settings{}, map[string]string{"MERIDIAN_CONTEXT": "other", "MERIDIAN_ENDPOINT": "a:1"}, "both set"},
 		{Settings{}, map[string]string{"MERIDIAN_CONTEXT": "none"}, "available contexts: one, other"},
@@ -95,26 +95,26 @@ func TestWhatIsRefused(t *testing.T) {
 		{Settings{KeyFile: "key"}, nil, "CertFile"},
 	} {
 		_, err := resolvedWith(t, row.settings, row.set)
-		if ReasonOf(err) != ReasonBadSettings || !strings.Contains(err.Error(), row.says) {
+		if ReasonOf(err) != ReasonBadSettings || !strings.Contains(err.Error(), row.message) {
 			t.Errorf("%+v: %v", row.settings, err)
 		}
 	}
 }
 
 func TestClusterFile(t *testing.T) {
-	folder := t.TempDir()
-	file := filepath.Join(folder, "cluster.json")
+	dir := t.TempDir()
+	file := filepath.Join(dir, "cluster.json")
 	text := `{"regions":[{"name":"us","nodes":[{"endpoint":"https://a:1"}]},{"name":"eu","nodes":[{"endpoint":"https://b:1"}]}],"tls_ca":"pki/ca.crt","api_key_file":"owner.key"}`
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
 	}
 	got, err := resolvedWith(t, Settings{Cluster: file}, map[string]string{"MERIDIAN_API_KEY_FILE": "own"})
-	want := []place{{"a:1", true, "us"}, {"b:1", true, "eu"}}
-	if err != nil || !reflect.DeepEqual(got.places, want) || got.credentials.APIKeyFile != filepath.Join(folder, "owner.key") || got.credentials.CA != filepath.Join(folder, "pki/ca.crt") {
+	want := []endpoint{{"a:1", true, "us"}, {"b:1", true, "eu"}}
+	if err != nil || !reflect.DeepEqual(got.endpoints, want) || got.credentials.APIKeyFile != filepath.Join(dir, "owner.key") || got.credentials.CA != filepath.Join(dir, "pki/ca.crt") {
 		t.Errorf("%+v, %v", got, err)
 	}
 	got, err = resolvedWith(t, Settings{Cluster: file, Region: "eu"}, nil)
-	if err != nil || !reflect.DeepEqual(got.places, want[1:]) {
+	if err != nil || !reflect.DeepEqual(got.endpoints, want[1:]) {
 		t.Errorf("%+v, %v", got, err)
 	}
 	if _, err = resolvedWith(t, Settings{Cluster: file, Region: "mars"}, nil); err == nil || !strings.Contains(err.Error(), "available regions: us, eu") {
@@ -145,8 +145,8 @@ func TestKeyFromSecretVolume(t *testing.T) {
 	}
 }
 
-// Another key in the file is shown soon, and a broken one never.
-func TestKeyFile(t *testing.T) {
+// A new key in the file is picked up, and an invalid key is never used.
+func TestKeyFileIsValidatedAndReloaded(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "key")
 	old, other := "mk_0000000000000001_"+strings.Repeat("a", 64), "mk_0000000000000002_"+strings.Repeat("b", 64)
 	write := func(text string, mode os.FileMode) {
@@ -169,19 +169,19 @@ func TestKeyFile(t *testing.T) {
 	}
 	write(old, 0o600)
 	key, err := newAPIKey(from)
-	if err != nil || key.shown() != old {
+	if err != nil || key.current() != old {
 		t.Fatal(err)
 	}
 	write("half a k", 0o600)
-	key.looked = time.Time{}
-	if key.shown() != old || key.isOtherThan(old) {
-		t.Error("a broken key is shown")
+	key.checkedAt = time.Time{}
+	if key.current() != old || key.differsFrom(old) {
+		t.Error("an invalid key replaced the valid one")
 	}
 	write(other, 0o600)
-	if key.shown() != old {
-		t.Error("each call looks")
+	if key.current() != old {
+		t.Error("the file was reloaded before the interval expired")
 	}
-	if !key.isOtherThan(old) || key.shown() != other {
-		t.Error("who was refused looks at once")
+	if !key.differsFrom(old) || key.current() != other {
+		t.Error("the file was not reloaded after a rejection")
 	}
 }

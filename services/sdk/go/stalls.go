@@ -18,23 +18,23 @@ type StalledTransaction struct {
 	Message string
 }
 
-// stallReporter keeps what a node last said of stalled transactions.
+// stallReporter holds the stalled transactions that a node last reported.
 type stallReporter struct {
 	mu      sync.Mutex
 	stalled []StalledTransaction
 }
 
 // report replaces the list, and logs each new entry once.
-func (r *stallReporter) report(told []*meridianv1.StalledTransaction) {
+func (r *stallReporter) report(reported []*meridianv1.StalledTransaction) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var stalled []StalledTransaction
-	for _, row := range told {
-		one := StalledTransaction{Lane: laneOf(row.GetLane()), Offset: row.GetFirst(), Message: row.GetMessage()}
-		if !slices.Contains(r.stalled, one) {
-			slog.Warn("consumer is blocked by a stalled transaction", "reason", one.Message)
+	for _, row := range reported {
+		transaction := StalledTransaction{Lane: laneOf(row.GetLane()), Offset: row.GetFirst(), Message: row.GetMessage()}
+		if !slices.Contains(r.stalled, transaction) {
+			slog.Warn("consumer is blocked by a stalled transaction", "reason", transaction.Message)
 		}
-		stalled = append(stalled, one)
+		stalled = append(stalled, transaction)
 	}
 	r.stalled = stalled
 }

@@ -6,7 +6,7 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-func TestStallsAreThoseOfTheLastReport(t *testing.T) {
+func TestStallsReflectLastReport(t *testing.T) {
 	consumer := &Consumer{stalls: &stallReporter{}}
 	consumer.stalls.report([]*meridianv1.StalledTransaction{{Lane: &meridianv1.Lane{Partition: 3}, First: 7, Message: "open"}})
 	stalled := consumer.StalledTransactions()

@@ -11,21 +11,22 @@ import (
 	grpccredentials "google.golang.org/grpc/credentials"
 )
 
-// trust is how a client speaks TLS. Its files are read for each connection, so that certificates are replaced without a restart.
-type trust struct {
+// tlsCredentials implements gRPC transport credentials. It rereads its files for each connection, so certificates can be rotated without a
+// restart.
+type tlsCredentials struct {
 	files credentialFiles
 
 	mu   sync.Mutex
 	last *tls.Config
 }
 
-// newTrust reads the files, to say at once what is wrong with them.
-func newTrust(files credentialFiles) (*trust, error) {
+// newTLSCredentials loads the files once, to report errors early.
+func newTLSCredentials(files credentialFiles) (*tlsCredentials, error) {
 	config, err := tlsConfig(files)
 	if err != nil {
 		return nil, err
 	}
-	return &trust{files: files, last: config}, nil
+	return &tlsCredentials{files: files, last: config}, nil
 }
 
 func tlsConfig(files credentialFiles) (*tls.Config, error) {
@@ -33,11 +34,11 @@ func tlsConfig(files credentialFiles) (*tls.Config, error) {
 	if files.CA != "" {
 		pem, err := os.ReadFile(files.CA)
 		if err != nil {
-			return nil, badFile(files.CA, err)
+			return nil, fileError(files.CA, err)
 		}
 		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM([]byte(textOf(pem))) {
-			return nil, badSettings("%s contains no PEM certificate", files.CA)
+		if !config.RootCAs.AppendCertsFromPEM([]byte(decodeText(pem))) {
+			return nil, settingsError("%s contains no PEM certificate", files.CA)
 		}
 	}
 	if files.Cert != "" {
@@ -45,50 +46,50 @@ func tlsConfig(files credentialFiles) (*tls.Config, error) {
 		if key == "" {
 			key = files.Cert
 		}
-		about, err := os.Stat(key)
+		info, err := os.Stat(key)
 		if err != nil {
-			return nil, badFile(key, err)
+			return nil, fileError(key, err)
 		}
-		// The key of root may be its group's too, as Debian's ssl-cert has it.
-		if about.Mode().Perm()&0o037 != 0 && isExposed(key, about) {
-			return nil, badSettings("key file %s is readable by other users (mode %03o); run chmod 600 %s", key, about.Mode().Perm(), key)
+		// A private key may be group-readable, as with Debian's ssl-cert group.
+		if info.Mode().Perm()&0o037 != 0 && isExposed(key, info) {
+			return nil, settingsError("key file %s is readable by other users (mode %03o); run chmod 600 %s", key, info.Mode().Perm(), key)
 		}
-		own, err := tls.LoadX509KeyPair(files.Cert, key)
+		certificate, err := tls.LoadX509KeyPair(files.Cert, key)
 		if err != nil {
-			return nil, badSettings("%s and %s: %v", files.Cert, key, err)
+			return nil, settingsError("%s and %s: %v", files.Cert, key, err)
 		}
-		config.Certificates = []tls.Certificate{own}
+		config.Certificates = []tls.Certificate{certificate}
 	}
 	return config, nil
 }
 
-func (t *trust) config() *tls.Config {
+func (t *tlsCredentials) config() *tls.Config {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	// Files that are being written are none: the ones before them still count.
+	// Keep the previous configuration if loading fails: the files may be partly written.
 	if config, err := tlsConfig(t.files); err == nil {
 		t.last = config
 	}
 	return t.last
 }
 
-// ClientHandshake makes a connection by what the files say now.
-func (t *trust) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, grpccredentials.AuthInfo, error) {
+// ClientHandshake performs a TLS handshake with the current contents of the files.
+func (t *tlsCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, grpccredentials.AuthInfo, error) {
 	return grpccredentials.NewTLS(t.config()).ClientHandshake(ctx, authority, conn)
 }
 
-// ServerHandshake is no client's.
-func (t *trust) ServerHandshake(net.Conn) (net.Conn, grpccredentials.AuthInfo, error) {
-	return nil, nil, badSettings("client credentials cannot accept incoming connections")
+// ServerHandshake always fails: these credentials are only for clients.
+func (t *tlsCredentials) ServerHandshake(net.Conn) (net.Conn, grpccredentials.AuthInfo, error) {
+	return nil, nil, settingsError("client credentials cannot accept incoming connections")
 }
 
-// Info says that this is TLS.
-func (t *trust) Info() grpccredentials.ProtocolInfo {
+// Info reports TLS as the security protocol.
+func (t *tlsCredentials) Info() grpccredentials.ProtocolInfo {
 	return grpccredentials.ProtocolInfo{SecurityProtocol: "tls"}
 }
 
-// Clone gives the same: nothing of it changes but what the files say.
-func (t *trust) Clone() grpccredentials.TransportCredentials { return t }
+// Clone returns the receiver, whose only mutable state is a cache of the files.
+func (t *tlsCredentials) Clone() grpccredentials.TransportCredentials { return t }
 
-// OverrideServerName is for tests of gRPC, and not used.
-func (t *trust) OverrideServerName(string) error { return nil }
+// OverrideServerName does nothing. Only gRPC's own tests use it.
+func (t *tlsCredentials) OverrideServerName(string) error { return nil }

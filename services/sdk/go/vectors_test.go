@@ -1,3 +1,5 @@
+// Checks batches, cursors and partitioning against the test vectors that all clients share.
+
 package meridian
 
 import (
@@ -14,7 +16,7 @@ import (
 
 const vectors = "../vectors/"
 
-// hexBytes are nil where the file says null.
+// hexBytes is a hex string in JSON. null decodes to nil.
 type hexBytes []byte
 
 func (h *hexBytes) UnmarshalJSON(text []byte) error {
@@ -49,11 +51,11 @@ type vectorKey struct {
 }
 
 func (c vectorCursor) position() *position {
-	at := &position{stream: c.Is.Stream, next: map[lanePlace]uint64{}}
+	pos := &position{stream: c.Is.Stream, next: map[laneKey]uint64{}}
 	for _, lane := range c.Is.Lanes {
-		at.next[lanePlace{Origin{uint16(lane[0]), uint16(lane[1])}, uint32(lane[2])}] = lane[3]
+		pos.next[laneKey{Origin{uint16(lane[0]), uint16(lane[1])}, uint32(lane[2])}] = lane[3]
 	}
-	return at
+	return pos
 }
 
 func readJSON(t *testing.T, path string, into any) {
@@ -94,21 +96,21 @@ func vectorEvents(t *testing.T) []Event {
 var codecNames = map[string]Codec{"none": Uncompressed, "gzip": Gzip, "snappy": Snappy, "lz4": LZ4, "zstd": Zstd}
 
 func writeVectors(t *testing.T, events []Event) {
-	made := vectorFile{Batches: map[string]hexBytes{}}
-	var gathered records
+	created := vectorFile{Batches: map[string]hexBytes{}}
+	var builder batchBuilder
 	var keys []string
 	for _, event := range events {
-		gathered.add(&event)
+		builder.add(&event)
 		if event.Key != nil {
 			keys = append(keys, string(event.Key))
 		}
 	}
 	for name, codec := range codecNames {
-		batch, err := gathered.batch(codec, noProducer, &bytes.Buffer{})
+		batch, err := builder.batch(codec, noProducer, &bytes.Buffer{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		made.Batches[name] = batch
+		created.Batches[name] = batch
 	}
 	slices.Sort(keys)
 	for _, key := range slices.Compact(keys) {
@@ -116,13 +118,13 @@ func writeVectors(t *testing.T, events []Event) {
 		for _, count := range []uint32{1, 3, 16, 1000} {
 			row.Among = append(row.Among, [2]uint32{count, PartitionForKey([]byte(key), count)})
 		}
-		made.Partitions = append(made.Partitions, row)
+		created.Partitions = append(created.Partitions, row)
 	}
 	var cursor vectorCursor
 	cursor.Is.Stream, cursor.Is.Lanes = 9, [][4]uint64{{1, 2, 0, 1}, {1, 2, 1023, 1 << 40}, {3, 1, 0, 77}}
 	cursor.Text = cursor.position().cursor()
-	made.Cursors = []vectorCursor{cursor}
-	text, err := json.MarshalIndent(made, "", "  ")
+	created.Cursors = []vectorCursor{cursor}
+	text, err := json.MarshalIndent(created, "", "  ")
 	if err == nil {
 		err = os.WriteFile(vectors+"go.json", append(text, '\n'), 0o644)
 	}
@@ -144,7 +146,7 @@ func TestVectors(t *testing.T) {
 			t.Errorf("%s has %d batches", client, len(file.Batches))
 		}
 		for codec, batch := range file.Batches {
-			got, err := all(batch)
+			got, err := decodeEvents(batch)
 			if err != nil || !reflect.DeepEqual(got, events) {
 				t.Errorf("%s of %s: %v\n%v\n%v", codec, client, err, got, events)
 			}
@@ -161,14 +163,14 @@ func TestVectors(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if at, _ := readPosition(bytes); !reflect.DeepEqual(at, row.position()) || at.cursor() != row.Text {
-				t.Errorf("%s of %s: %v", row.Text, client, at)
+			if pos, _ := readPosition(bytes); !reflect.DeepEqual(pos, row.position()) || pos.cursor() != row.Text {
+				t.Errorf("%s of %s: %v", row.Text, client, pos)
 			}
 		}
 	}
 }
 
-func all(batch []byte) ([]Event, error) {
+func decodeEvents(batch []byte) ([]Event, error) {
 	events, err := readBatch(batch)
 	if err != nil {
 		return nil, err
@@ -183,7 +185,7 @@ func all(batch []byte) ([]Event, error) {
 	}
 }
 
-// Kafka's own vectors.
+// The expected hashes come from Kafka's tests.
 func TestMurmur(t *testing.T) {
 	for key, hash := range map[string]int32{"21": -973932308, "foobar": -790332482, "a-little-bit-long-string": -985981536, "abc": 479470107} {
 		if got := int32(murmur2([]byte(key))); got != hash {
@@ -192,31 +194,31 @@ func TestMurmur(t *testing.T) {
 	}
 }
 
-// Whatever is wrong with a batch is told: nothing panics, and nothing else is read.
-func TestMangledBatches(t *testing.T) {
-	var gathered records
+// A corrupt or truncated batch returns an error rather than panicking or yielding wrong events.
+func TestRejectsCorruptBatches(t *testing.T) {
+	var builder batchBuilder
 	for _, event := range vectorEvents(t) {
-		gathered.add(&event)
+		builder.add(&event)
 	}
 	for name, codec := range codecNames {
-		batch, err := gathered.batch(codec, noProducer, &bytes.Buffer{})
+		batch, err := builder.batch(codec, noProducer, &bytes.Buffer{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		for at := range batch {
+		for index := range batch {
 			mangled := slices.Clone(batch)
-			mangled[at] ^= 0x41
-			if _, err := all(mangled); err == nil && at >= lengthAt && (at < lengthAt+4 || at >= magicAt) {
-				t.Fatalf("%s with another byte at %d was read", name, at)
+			mangled[index] ^= 0x41
+			if _, err := decodeEvents(mangled); err == nil && index >= lengthOffset && (index < lengthOffset+4 || index >= magicOffset) {
+				t.Fatalf("%s with another byte at %d was read", name, index)
 			}
-			if _, err := all(batch[:at]); err == nil {
-				t.Fatalf("%s of %d bytes was read", name, at)
+			if _, err := decodeEvents(batch[:index]); err == nil {
+				t.Fatalf("%s of %d bytes was read", name, index)
 			}
 		}
 	}
 }
 
-// producerOf reads who a batch says that it is of, and its first sequence.
+// producerOf returns the producer ID and first sequence number of a batch.
 func producerOf(batch []byte) (int64, int32) {
 	return int64(binary.BigEndian.Uint64(batch[43:])), int32(binary.BigEndian.Uint32(batch[53:]))
 }

@@ -1,3 +1,5 @@
+// Detects nodes that stay connected but stop responding.
+
 package meridian
 
 import (
@@ -12,40 +14,40 @@ import (
 )
 
 const (
-	// A node that has said nothing for so long, though something is expected of it, is asked whether it is there,
-	quietFor = 5 * time.Second
-	// and must answer within this.
-	answerWithin = 5 * time.Second
+	// Time without an expected response after which a node is probed.
+	probeAfterIdle = 5 * time.Second
+	// Timeout of the GetTopology call that probes a node.
+	probeTimeout = 5 * time.Second
 )
 
-// watch gives a call up whose node keeps its connection and answers nothing any more, as one that stands still does. A machine or a
-// line that is gone the system notices by itself. heard is when the node last said something, or nothing was expected of it.
-func (c *Client) watch(ctx context.Context, connection *grpc.ClientConn, heard func() time.Time, giveUp context.CancelCauseFunc) *time.Timer {
-	return time.AfterFunc(quietFor, func() {
-		asked := time.Time{}
+// startWatchdog aborts a call if its node stays connected but stops responding, as a frozen process does. The OS detects dead hosts and
+// links by itself. lastActivity returns when the node last responded, or when nothing was last expected of it.
+func (c *Client) startWatchdog(ctx context.Context, connection *grpc.ClientConn, lastActivity func() time.Time, abort context.CancelCauseFunc) *time.Timer {
+	return time.AfterFunc(probeAfterIdle, func() {
+		probedAt := time.Time{}
 		for {
-			last := heard()
-			if asked.After(last) {
-				last = asked
+			last := lastActivity()
+			if probedAt.After(last) {
+				last = probedAt
 			}
-			if !sleep(ctx, quietFor-time.Since(last)) {
+			if !sleep(ctx, probeAfterIdle-time.Since(last)) {
 				return
 			}
-			if heard().After(last) {
+			if lastActivity().After(last) {
 				continue
 			}
-			if !isThere(ctx, connection) {
-				giveUp(errSilent)
+			if !isResponsive(ctx, connection) {
+				abort(errUnresponsive)
 				return
 			}
-			asked = time.Now()
+			probedAt = time.Now()
 		}
 	})
 }
 
-// isThere asks a question. Whatever comes: somebody is there.
-func isThere(ctx context.Context, connection *grpc.ClientConn) bool {
-	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+// isResponsive probes a node. Any result other than a timeout counts as a response.
+func isResponsive(ctx context.Context, connection *grpc.ClientConn) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	_, err := meridianv1.NewClusterServiceClient(connection).GetTopology(ctx, &meridianv1.GetTopologyRequest{})
 	return status.Code(err) != codes.DeadlineExceeded

@@ -23,7 +23,7 @@ import (
 const credit = 1 << 20
 
 // The cursor encoding that `meridian consume --from` accepts.
-var cursorText = base64.RawURLEncoding
+var cursorEncoding = base64.RawURLEncoding
 
 var stream = &meridianv1.StreamRef{Tenant: "default", Stream: "orders-go"}
 
@@ -39,12 +39,12 @@ func publish(ctx context.Context, events meridianv1.EventServiceClient) error {
 			TimestampMs: &now,
 		})
 	}
-	answer, err := events.Publish(ctx, request)
+	response, err := events.Publish(ctx, request)
 	if err != nil {
 		return err
 	}
 	// An acknowledged event is on stable storage. Each event has its own result.
-	for _, result := range answer.GetResults() {
+	for _, result := range response.GetResults() {
 		if failed := result.GetError(); failed != nil {
 			return fmt.Errorf("%s: %s", failed.GetReason(), failed.GetMessage())
 		}
@@ -75,20 +75,20 @@ func read(ctx context.Context, events meridianv1.EventServiceClient, cursor []by
 	// Recv reports the error if Send fails.
 	_ = subscription.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Start{Start: start}})
 	for {
-		answer, err := subscription.Recv()
+		response, err := subscription.Recv()
 		if err != nil {
 			return nil, err
 		}
-		for _, event := range answer.GetEvents().GetEvents() {
+		for _, event := range response.GetEvents().GetEvents() {
 			fmt.Printf("read: %s %s, offset %d\n", event.GetKey(), event.GetValue(), event.GetOffset())
 		}
-		if done := answer.GetEvents(); done != nil {
+		if batch := response.GetEvents(); batch != nil {
 			// Return the credit that these events used.
-			more := &meridianv1.Credit{Bytes: done.GetCreditBytes()}
-			_ = subscription.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Credit{Credit: more}})
+			grant := &meridianv1.Credit{Bytes: batch.GetCreditBytes()}
+			_ = subscription.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Credit{Credit: grant}})
 		}
 		// Remove this check to keep following new events.
-		if mark := answer.GetMark(); mark.GetCaughtUp() {
+		if mark := response.GetMark(); mark.GetCaughtUp() {
 			return mark.GetCursor(), nil
 		}
 	}
@@ -147,7 +147,7 @@ func run(address string, cursor []byte) error {
 		return err
 	}
 	// Store the cursor to resume later, in any region.
-	fmt.Printf("cursor: %s\n", cursorText.EncodeToString(end))
+	fmt.Printf("cursor: %s\n", cursorEncoding.EncodeToString(end))
 	return nil
 }
 
@@ -155,7 +155,7 @@ func main() {
 	var cursor []byte
 	if len(os.Args) > 2 {
 		var err error
-		if cursor, err = cursorText.DecodeString(os.Args[2]); err != nil {
+		if cursor, err = cursorEncoding.DecodeString(os.Args[2]); err != nil {
 			log.Fatalf("invalid cursor: %v", err)
 		}
 	}

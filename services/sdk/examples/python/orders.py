@@ -77,15 +77,15 @@ def read(events: EventServiceStub, cursor: bytes) -> bytes:
     requests: SimpleQueue[Optional[SubscribeRequest]] = SimpleQueue()
     requests.put(SubscribeRequest(start=start))
     try:
-        for answer in events.Subscribe(iter(requests.get, None)):
-            for event in answer.events.events:
+        for response in events.Subscribe(iter(requests.get, None)):
+            for event in response.events.events:
                 show(event)
-            if answer.HasField("events"):
+            if response.HasField("events"):
                 # Return the credit that these events used.
-                requests.put(SubscribeRequest(credit=Credit(bytes=answer.events.credit_bytes)))
+                requests.put(SubscribeRequest(credit=Credit(bytes=response.events.credit_bytes)))
             # Remove this check to keep following new events.
-            if answer.mark.caught_up:
-                return answer.mark.cursor
+            if response.mark.caught_up:
+                return response.mark.cursor
         raise RuntimeError("the node closed the subscription")
     finally:
         requests.put(None)

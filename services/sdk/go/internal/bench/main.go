@@ -29,7 +29,7 @@ func run(ctx context.Context, stream, path string) error {
 		return err
 	}
 	defer file.Close()
-	begun, events := time.Now(), 0
+	startedAt, events := time.Now(), 0
 	lines := bufio.NewScanner(file)
 	for ; lines.Scan(); events++ {
 		if _, err := publisher.Send(ctx, meridian.Event{Value: lines.Bytes()}); err != nil {
@@ -42,7 +42,7 @@ func run(ctx context.Context, stream, path string) error {
 	if err := publisher.Close(ctx); err != nil {
 		return err
 	}
-	fmt.Printf("%.0f\n", float64(events)/time.Since(begun).Seconds())
+	fmt.Printf("%.0f\n", float64(events)/time.Since(startedAt).Seconds())
 	return nil
 }
 

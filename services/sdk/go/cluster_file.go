@@ -55,8 +55,8 @@ func (f clusterFile) credentials(path string) credentials {
 }
 
 // endpoints returns the nodes of a region, or of all regions if region is empty.
-func (f clusterFile) endpoints(region string, isTLS bool) ([]parsed, error) {
-	var all []parsed
+func (f clusterFile) endpoints(region string, isTLS bool) ([]endpoint, error) {
+	var all []endpoint
 	var names []string
 	for _, entry := range f.Regions {
 		names = append(names, entry.Name)

@@ -35,7 +35,7 @@ func (l *memberFixture) step(step memberStep) (string, string) {
 	l.changes, l.announced = l.member.takeChanges(), ""
 	for index, partitions := range [][]*heldPartition{l.changes.lost, l.changes.revoked, l.changes.assigned} {
 		for _, partition := range partitions {
-			l.announced += string("!-+"[pos]) + fmt.Sprint(partition.number)
+			l.announced += string("!-+"[index]) + fmt.Sprint(partition.number)
 		}
 	}
 	if !l.isDue {
@@ -91,9 +91,9 @@ func releaseRevoked(l *memberFixture) { l.member.release(l.changes.revoked) }
 func processEvent(partition uint32, offset uint64, isDelivered bool) func(*memberFixture) {
 	return func(l *memberFixture) {
 		l.t.Helper()
-		partition := l.member.deliver(Lane{Stream: l.member.stream, Partition: partition, Origin: Origin{Region: 1}}, offset+1, l.now)
-		if (partition != nil) != isDelivered {
-			l.t.Errorf("event %d of partition %d: delivered = %v", offset, partition, partition != nil)
+		held := l.member.deliver(Lane{Stream: l.member.stream, Partition: partition, Origin: Origin{Region: 1}}, offset+1, l.now)
+		if (held != nil) != isDelivered {
+			l.t.Errorf("event %d of partition %d: delivered = %v", offset, partition, held != nil)
 		}
 		l.member.markPolling(l.now)
 	}

@@ -48,7 +48,7 @@ func (r *groupRegion) intercept(ctx context.Context, request any, info *grpc.Una
 	return handle(ctx, request)
 }
 
-// inTwoRegions runs a test on a fake clock. Both regions have the event "old". An unspecified scope means that no group exists yet.
+// withTwoRegions runs a test on a fake clock. Both regions have the event "old". An unspecified scope means that no group exists yet.
 func withTwoRegions(t *testing.T, scope meridianv1.GroupScope, run func(t *testing.T, us, eu *groupRegion, connect func() *Client)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {

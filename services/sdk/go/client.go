@@ -84,6 +84,9 @@ func WithDialOptions(options ...grpc.DialOption) Option {
 // Lazily makes [Connect] load the settings without contacting the cluster. The client connects on its first call.
 func Lazily() Option { return func(c *Client) { c.isLazy = true } }
 
+// WithLazyConnect is an alias of [Lazily].
+func WithLazyConnect() Option { return Lazily() }
+
 // Connect loads the settings, connects to a reachable node and authenticates, so it fails early on a wrong address, certificate or API
 // key. It retries until the context ends or the [WithRetry] timeout expires.
 func Connect(ctx context.Context, settings Settings, options ...Option) (*Client, error) {

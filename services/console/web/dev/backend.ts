@@ -3,7 +3,7 @@
 import { create } from '@bufbuild/protobuf';
 import { Code, ConnectError, createRouterTransport, type HandlerContext } from '@connectrpc/connect';
 import type { Backend } from '../src/api/backend';
-import { LoginRefused, type Session } from '../src/api/sessions';
+import { LoginError, type Session } from '../src/api/sessions';
 import { AccessService } from '../src/gen/meridian/v1/access_pb';
 import { ClusterService, GetNodeResponseSchema } from '../src/gen/meridian/v1/cluster_pb';
 import { EventService } from '../src/gen/meridian/v1/events_pb';
@@ -92,8 +92,8 @@ export function fakeBackend(): Backend {
     transport,
     sessions: {
       read: async () => session,
-      begin: async (key) => {
-        if (!key.startsWith('mk_')) throw new LoginRefused('invalid API key: keys start with mk_');
+      logIn: async (key) => {
+        if (!key.startsWith('mk_')) throw new LoginError('invalid API key: keys start with mk_');
         session = { ...session, principal: 'user:ada@example.com' };
       },
       end: async () => {

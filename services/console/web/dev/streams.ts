@@ -5,7 +5,7 @@ import type { AccessService } from '../src/gen/meridian/v1/access_pb';
 import type { ClusterService, GetRetentionRequest } from '../src/gen/meridian/v1/cluster_pb';
 import type { Event, EventService } from '../src/gen/meridian/v1/events_pb';
 import type { StreamService, StreamSettings } from '../src/gen/meridian/v1/streams_pb';
-import { offsetsOf } from '../src/streams/trim/cursor';
+import { decodeCursor } from '../src/streams/trim/cursor';
 
 const STREAMS = 100_000;
 const PARTITIONS = 1024;
@@ -34,7 +34,7 @@ const changed = new Map<number, { settings: StreamSettings; version: bigint }>()
 const trimmed = new Map<number, bigint>();
 const numberOf = (name: { stream: string } | undefined) => Number(name?.stream.replace(/\D/g, '') ?? 0);
 /** All lanes are alike. */
-const offsetOf = (cursor: Uint8Array) => [...offsetsOf(cursor).values()][0] ?? 0n;
+const offsetOf = (cursor: Uint8Array) => [...decodeCursor(cursor).values()][0] ?? 0n;
 
 /** Of 100,000 streams the one of that number. */
 function stream(at: number) {

@@ -1,10 +1,10 @@
-// Mounts the console on the page that a node serves.
+// The entry point, which mounts the console.
 
 import { RouterProvider } from '@tanstack/react-router';
 import { StrictMode } from 'react';
 import { createRoot } from 'react-dom/client';
 import { BackendProvider } from './api/backend';
-import { ofThisOrigin } from './api/this-origin';
+import { sameOriginBackend } from './api/this-origin';
 import { CacheProvider } from './app/cache';
 import { router } from './router';
 import './theme/tokens.css';
@@ -15,9 +15,9 @@ import './theme/tables.css';
 const root = document.getElementById('root');
 if (root === null) throw new Error('the page has no #root');
 
-// `npm run dev -- --mode fake` shows a world that is made up. A build has nothing of it.
+// `npm run dev -- --mode fake` uses a simulated cluster, which production builds exclude.
 const backend =
-  import.meta.env.MODE === 'fake' ? (await import('../dev/backend')).fakeBackend() : ofThisOrigin();
+  import.meta.env.MODE === 'fake' ? (await import('../dev/backend')).fakeBackend() : sameOriginBackend();
 
 createRoot(root).render(
   <StrictMode>

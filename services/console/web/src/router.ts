@@ -1,4 +1,5 @@
-// All pages. Each room names its own; what a page shows is in its address, so that it can be shared.
+// The route tree. Each section defines its own routes, and page state lives in the URL so that it can be
+// shared.
 
 import { createRouter } from '@tanstack/react-router';
 import { accessRoutes } from './access/routes';
@@ -7,10 +8,10 @@ import { billingRoutes } from './billing/routes';
 import { nodeRoute } from './node/routes';
 import { regionRoute } from './region/routes';
 import { streamsRoutes } from './streams/routes';
-import { worldRoute } from './world/routes';
+import { overviewRoute } from './world/routes';
 
 const routeTree = rootRoute.addChildren([
-  worldRoute,
+  overviewRoute,
   regionRoute,
   nodeRoute,
   ...streamsRoutes,

@@ -1,4 +1,4 @@
 declare module 'virtual:reasons' {
-  /** What to do about each reason that a node refuses with. */
+  /** The suggested remedy for each error reason. */
   export const REMEDIES: Readonly<Record<string, string>>;
 }

@@ -1,64 +1,64 @@
 import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
-import { useMay } from '../api/permissions';
+import { useHasPermission } from '../api/permissions';
 import { useSession } from '../api/session';
 import { useWhoAmI } from '../streams/tenants';
 import { CommandLine } from '../ui/command-line';
 import { Page, Panel } from '../ui/page';
 
-const EXACT = { exact: true, includeSearch: false };
+const EXACT_MATCH = { exact: true, includeSearch: false };
 
-/** Whether the caller may say who may do what: everywhere, or on some things. */
-export function useManages(): { all: boolean; some: boolean } {
-  const all = useMay('manage-access');
-  const own = useWhoAmI()?.grants.some(({ role }) => role === 'owner') ?? false;
-  return { all, some: all || own };
+/** Whether the caller can manage access on the whole cluster (`all`) or on at least one resource (`some`). */
+export function useAccessManagement(): { all: boolean; some: boolean } {
+  const all = useHasPermission('manage-access');
+  const isOwner = useWhoAmI()?.grants.some(({ role }) => role === 'owner') ?? false;
+  return { all, some: all || isOwner };
 }
 
 interface AccessFrameProps {
-  beside?: ReactNode;
-  /** The first page says more of a node that does not ask who calls. */
+  headerExtra?: ReactNode;
+  /** Hides the short "authentication is disabled" notice, because the first tab shows the full one. */
   isHome?: boolean;
   children: ReactNode;
 }
 
-/** What is around each page of this room. */
-export function AccessFrame({ beside, isHome = false, children }: AccessFrameProps) {
+/** The heading and tabs shared by the Access pages. */
+export function AccessFrame({ headerExtra, isHome = false, children }: AccessFrameProps) {
   const { session } = useSession();
-  const manages = useManages();
-  const mayAudit = useMay('audit', 'system/audit');
+  const management = useAccessManagement();
+  const canAudit = useHasPermission('audit', 'system/audit');
   return (
-    <Page title="Access" beside={beside}>
+    <Page title="Access" headerExtra={headerExtra}>
       <nav className="tabs" aria-label="Access pages">
-        <Link to="/access" activeOptions={EXACT}>
+        <Link to="/access" activeOptions={EXACT_MATCH}>
           My access
         </Link>
-        {manages.all && (
+        {management.all && (
           <>
-            <Link to="/access/accounts" activeOptions={EXACT}>
+            <Link to="/access/accounts" activeOptions={EXACT_MATCH}>
               Service accounts
             </Link>
-            <Link to="/access/keys" activeOptions={EXACT}>
+            <Link to="/access/keys" activeOptions={EXACT_MATCH}>
               API keys
             </Link>
           </>
         )}
-        {manages.some && (
-          <Link to="/access/grants" activeOptions={EXACT}>
+        {management.some && (
+          <Link to="/access/grants" activeOptions={EXACT_MATCH}>
             Grants
           </Link>
         )}
-        <Link to="/access/tenants" activeOptions={EXACT}>
+        <Link to="/access/tenants" activeOptions={EXACT_MATCH}>
           Tenants
         </Link>
-        {mayAudit && (
-          <Link to="/access/audit" activeOptions={EXACT}>
+        {canAudit && (
+          <Link to="/access/audit" activeOptions={EXACT_MATCH}>
             Audit log
           </Link>
         )}
       </nav>
       {session?.login === 'none' && !isHome && (
-        <p className="old">
+        <p className="notice">
           Authentication is disabled on this node. <Link to="/access">How to enable it</Link>
         </p>
       )}
@@ -67,8 +67,8 @@ export function AccessFrame({ beside, isHome = false, children }: AccessFramePro
   );
 }
 
-/** How a cluster comes to know who calls. */
-export function NobodyAsks() {
+/** Explains how to enable authentication. */
+export function AuthDisabledPanel() {
   return (
     <Panel title="Authentication is disabled on this node">
       <p>
@@ -91,7 +91,7 @@ export function NobodyAsks() {
           the node.
         </li>
       </ol>
-      <p className="fine">
+      <p className="muted">
         To try authentication in a local cluster, run <code>meridian dev --secure</code>.
       </p>
     </Panel>

@@ -1,29 +1,29 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { AccessService, type ServiceAccount } from '../gen/meridian/v1/access_pb';
-import { plain } from '../streams/events/text';
+import { escapeInvisible } from '../streams/events/text';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
 import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
-import { useManages } from './access-frame';
+import { useAccessManagement } from './access-frame';
 import { useAccounts } from './lists';
 import { ManagedList } from './managed-list';
 import { principalError } from './roles';
 import type { ListSearch } from './search';
 
 const route = getRouteApi('/access/accounts');
-const DESCRIPTION_BYTES = 256;
-const texts = ({ name, description }: ServiceAccount) => [name, description];
+const MAX_DESCRIPTION_BYTES = 256;
+const searchTexts = ({ name, description }: ServiceAccount) => [name, description];
 const key = ({ name }: ServiceAccount) => name;
 
-/** Programs that the cluster knows. People need no account. */
+/** Lists the service accounts, which identify applications. Users need no account. */
 export function AccountsPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
-  const { all: mayManage } = useManages();
-  const accounts = useAccounts(mayManage);
+  const { all: canManage } = useAccessManagement();
+  const accounts = useAccounts(canManage);
   const change = useCallback(
     (to: ListSearch, replace = false) =>
       void navigate({ search: (before) => ({ ...before, ...to }), replace }),
@@ -32,17 +32,17 @@ export function AccountsPage() {
   return (
     <ManagedList
       title="Service accounts"
-      thing="service account"
+      itemName="service account"
       verb="Delete"
-      mayManage={mayManage}
+      canManage={canManage}
       pages={accounts}
       columns={COLUMNS}
       rowKey={key}
-      texts={texts}
+      searchTexts={searchTexts}
       search={search}
       onChange={change}
-      none="No service accounts yet. Create one for each application. Users do not need an account."
-      more={newKey}
+      emptyText="No service accounts yet. Create one for each application. Users do not need an account."
+      extraAction={createKeyLink}
       onCreate={(_, close) => <CreateDialog onClose={close} />}
       onDelete={(name, close) => <DeleteDialog name={name} onClose={close} />}
     />
@@ -54,7 +54,7 @@ const COLUMNS: Column<ServiceAccount>[] = [
   {
     id: 'description',
     header: 'Description',
-    cell: ({ description }) => <bdi dir="ltr">{plain(description)}</bdi>,
+    cell: ({ description }) => <bdi dir="ltr">{escapeInvisible(description)}</bdi>,
   },
   {
     id: 'created',
@@ -64,7 +64,7 @@ const COLUMNS: Column<ServiceAccount>[] = [
   },
 ];
 
-function newKey({ name }: ServiceAccount) {
+function createKeyLink({ name }: ServiceAccount) {
   return (
     <Link to="/access/keys" search={{ do: 'create', row: name }} aria-label={`Create API key for ${name}`}>
       Create API key
@@ -73,20 +73,20 @@ function newKey({ name }: ServiceAccount) {
 }
 
 function CreateDialog({ onClose }: { onClose: () => void }) {
-  const create = useAct(AccessService.method.createServiceAccount);
+  const create = useRpcMutation(AccessService.method.createServiceAccount);
   const [short, setShort] = useState('');
   const [description, setDescription] = useState('');
   const name = short.startsWith('service:') ? short : `service:${short}`;
-  const isLong = new TextEncoder().encode(description).length > DESCRIPTION_BYTES;
-  const isReady = short !== '' && principalError(name) === undefined && !isLong;
-  const described = description === '' ? [] : [`--description=${description}`];
+  const isTooLong = new TextEncoder().encode(description).length > MAX_DESCRIPTION_BYTES;
+  const isReady = short !== '' && principalError(name) === undefined && !isTooLong;
+  const descriptionArgs = description === '' ? [] : [`--description=${description}`];
   return (
     <ActionDialog
       title="Create service account"
       verb="Create"
-      command={isReady ? ['service-account', 'create', name, ...described] : undefined}
+      command={isReady ? ['service-account', 'create', name, ...descriptionArgs] : undefined}
       isReady={isReady}
-      act={create}
+      mutation={create}
       onRun={() => create.run({ name, description }, onClose)}
       onClose={onClose}
     >
@@ -94,14 +94,14 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
         label="Name"
         hint="For example, billing."
         error={short === '' ? undefined : principalError(name)}
-        isFirst
+        hasInitialFocus
         isRequired
         value={short}
         onChange={setShort}
       />
       <TextField
         label="Description"
-        error={isLong ? `Must be at most ${DESCRIPTION_BYTES} bytes.` : undefined}
+        error={isTooLong ? `Must be at most ${MAX_DESCRIPTION_BYTES} bytes.` : undefined}
         value={description}
         onChange={setDescription}
       />
@@ -111,14 +111,14 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 }
 
 function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useAct(AccessService.method.deleteServiceAccount);
+  const remove = useRpcMutation(AccessService.method.deleteServiceAccount);
   return (
     <ActionDialog
       title={`Delete ${name}`}
       verb="Delete permanently"
       command={['service-account', 'delete', name]}
       confirm={name}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ name }, onClose)}
       onClose={onClose}
     >

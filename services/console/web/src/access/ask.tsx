@@ -1,36 +1,41 @@
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { AccessService } from '../gen/meridian/v1/access_pb';
 import { ChoiceField } from '../ui/choice-field';
 import { CommandLine } from '../ui/command-line';
 import { Panel } from '../ui/page';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { TextField } from '../ui/text-field';
-import { TroubleNote } from '../ui/trouble-note';
-import { isRole, PERMISSIONS, principalError, RESOURCES, type Role, resourceError } from './roles';
-import type { AskSearch } from './search';
+import { ErrorAlert } from '../ui/trouble-note';
+import { isRole, PERMISSIONS, principalError, RESOURCE_SYNTAX, type Role, resourceError } from './roles';
+import type { PermissionCheckSearch } from './search';
 
-interface AskProps {
-  asked: AskSearch;
-  onAsk: (to: AskSearch) => void;
-  /** Names that are known; absent: only about oneself can be asked. */
+interface PermissionCheckProps {
+  requested: PermissionCheckSearch;
+  onQueryChange: (to: PermissionCheckSearch) => void;
+  /** Principal names to suggest. If omitted, callers can check only their own permissions. */
   principals?: readonly string[] | undefined;
-  /** Offers what would help. Absent: the caller may not grant it. */
+  /** Called to create the suggested grant. Omitted if the caller cannot grant roles. */
   onGrant?: ((grant: { principal: string; role: Role; resource: string }) => void) | undefined;
 }
 
-/** Whether somebody may do something, and the smallest grant that would do. */
-export function Ask({ asked: { who, may = 'view', on }, onAsk, principals, onGrant }: AskProps) {
-  const isAsked =
+/** Checks a principal's permission on a resource, and suggests the smallest role that grants it. */
+export function PermissionCheck({
+  requested: { who, may = 'view', on },
+  onQueryChange,
+  principals,
+  onGrant,
+}: PermissionCheckProps) {
+  const isValidQuery =
     on !== undefined &&
     resourceError(on) === undefined &&
     (who === undefined || principalError(who) === undefined);
   const principal = principals === undefined ? '' : (who ?? '');
-  const answer = useRead(
+  const response = useRpcQuery(
     AccessService.method.checkAccess,
     { principal, permission: may, resource: on ?? '' },
-    { enabled: isAsked },
+    { enabled: isValidQuery },
   );
-  const { data } = answer;
+  const { data } = response;
   return (
     <Panel title={principals === undefined ? 'Check my permissions' : 'Check permissions'}>
       <div className="fields">
@@ -39,32 +44,34 @@ export function Ask({ asked: { who, may = 'view', on }, onAsk, principals, onGra
             label="Principal"
             hint="Leave empty to check your own permissions."
             error={principalError(who ?? '')}
-            known={principals}
+            suggestions={principals}
             value={who ?? ''}
-            onChange={(to) => onAsk({ who: to || undefined })}
+            onChange={(to) => onQueryChange({ who: to || undefined })}
           />
         )}
         <ChoiceField
           label="Permission"
           value={may}
-          choices={PERMISSIONS.map((one) => [one, one])}
-          onChange={(to) => onAsk({ may: to })}
+          choices={PERMISSIONS.map((entry) => [entry, entry])}
+          onChange={(to) => onQueryChange({ may: to })}
         />
         <TextField
           label="Resource"
-          hint={RESOURCES}
+          hint={RESOURCE_SYNTAX}
           error={resourceError(on ?? '')}
           placeholder="default/orders"
           value={on ?? ''}
-          onChange={(to) => onAsk({ on: to || undefined })}
+          onChange={(to) => onQueryChange({ on: to || undefined })}
         />
       </div>
-      {isAsked && (
+      {isValidQuery && (
         <>
-          <TroubleNote trouble={answer.trouble} />
+          <ErrorAlert apiError={response.apiError} />
           {data !== undefined && (
             <div className="row" role="status">
-              <State tone={data.allowed ? 'good' : 'quiet'}>{data.allowed ? 'Allowed.' : 'Denied.'}</State>
+              <StatusBadge tone={data.allowed ? 'good' : 'quiet'}>
+                {data.allowed ? 'Allowed.' : 'Denied.'}
+              </StatusBadge>
               {!data.allowed && <span>{data.why}</span>}
               {!data.allowed && isRole(data.smallestRole) && principal !== '' && onGrant !== undefined && (
                 <button

@@ -1,14 +1,14 @@
 import { expect, test } from 'vitest';
-import { Calls, isWanted, OPEN, type Wanted } from './audit-calls';
+import { type AuditFilter, AuditRecords, matchesFilter, UNKNOWN_OUTCOME } from './audit-calls';
 
 function event(id: string, stage: string, time: number, more: object = {}): string {
   return JSON.stringify({ id, stage, time_ms: time, principal: 'user:ada', ...more });
 }
 
-test('a change is one record from its beginning', () => {
-  const calls = new Calls(100);
-  calls.take(event('a', 'requested', 1000));
-  calls.take(event('b', 'requested', 2000));
+test('merges the events of a call into one record', () => {
+  const calls = new AuditRecords(100);
+  calls.add(event('a', 'requested', 1000));
+  calls.add(event('b', 'requested', 2000));
   for (const nothing of [
     'nothing that this build knows',
     'null',
@@ -16,57 +16,59 @@ test('a change is one record from its beginning', () => {
     '{"id":"x","stage":"later"}',
     '{"stage":"refused"}',
   ])
-    calls.take(nothing);
+    calls.add(nothing);
   const ended = event('a', 'completed', 9000, { outcome: 'OK' });
-  calls.take(ended);
-  expect(calls.newest().map(({ begunMs, event: { id, outcome } }) => [id, begunMs, outcome])).toEqual([
-    ['b', 2000, OPEN],
+  calls.add(ended);
+  expect(
+    calls.newestFirst().map(({ startedMs, event: { id, outcome } }) => [id, startedMs, outcome]),
+  ).toEqual([
+    ['b', 2000, UNKNOWN_OUTCOME],
     ['a', 1000, 'OK'],
   ]);
-  // It is there twice.
-  calls.take(event('a', 'requested', 1000));
-  calls.take(event('a', 'completed', 9500, { outcome: 'INTERNAL' }));
-  expect(calls.newest()[1]?.json).toBe(ended);
-  // It began before the first that is read.
-  calls.take(event('d', 'completed', 3000));
-  expect(calls.newest()[0]?.event.id).toBe('d');
+  // A duplicate event is ignored.
+  calls.add(event('a', 'requested', 1000));
+  calls.add(event('a', 'completed', 9500, { outcome: 'INTERNAL' }));
+  expect(calls.newestFirst()[1]?.json).toBe(ended);
+  // This call started before the first event that was read.
+  calls.add(event('d', 'completed', 3000));
+  expect(calls.newestFirst()[0]?.event.id).toBe('d');
 });
 
-test('the oldest make room', () => {
-  const calls = new Calls(2);
-  for (const [at, id] of ['a', 'b', 'c'].entries()) calls.take(event(id, 'refused', at));
-  expect([calls.newest().map((record) => record.event.id), calls.dropped]).toEqual([['c', 'b'], 1]);
+test('evicts the oldest records when full', () => {
+  const calls = new AuditRecords(2);
+  for (const [at, id] of ['a', 'b', 'c'].entries()) calls.add(event(id, 'refused', at));
+  expect([calls.newestFirst().map((record) => record.event.id), calls.dropped]).toEqual([['c', 'b'], 1]);
 });
 
-test('records are found by who, what, outcome and time', () => {
-  const calls = new Calls(10);
-  calls.take(
+test('filters records by principal, action, outcome and time', () => {
+  const calls = new AuditRecords(10);
+  calls.add(
     event('a', 'completed', 5, { call: 'StreamService.CreateStream', on: 'default/orders', outcome: 'OK' }),
   );
-  calls.take(
+  calls.add(
     event('b', 'refused', 6, {
       call: 'ClusterService.DrainNode',
       outcome: 'PERMISSION_DENIED',
       principal: 'service:x',
     }),
   );
-  calls.take(event('c', 'requested', 7));
-  const found = (wanted: Wanted) =>
+  calls.add(event('c', 'requested', 7));
+  const results = (desired: AuditFilter) =>
     calls
-      .newest()
-      .filter((record) => isWanted(record, wanted))
+      .newestFirst()
+      .filter((record) => matchesFilter(record, desired))
       .map((record) => record.event.id)
       .join('');
-  expect(found({})).toBe('cba');
-  expect([found({ who: 'ADA' }), found({ what: 'createstream' }), found({ what: 'orders' })]).toEqual([
+  expect(results({})).toBe('cba');
+  expect([results({ who: 'ADA' }), results({ what: 'createstream' }), results({ what: 'orders' })]).toEqual([
     'ca',
     'a',
     'a',
   ]);
-  expect([found({ outcome: 'OK' }), found({ outcome: 'refused' }), found({ outcome: OPEN })]).toEqual([
-    'a',
-    'b',
-    'c',
-  ]);
-  expect(found({ untilMs: 6, who: 'x' })).toBe('b');
+  expect([
+    results({ outcome: 'OK' }),
+    results({ outcome: 'refused' }),
+    results({ outcome: UNKNOWN_OUTCOME }),
+  ]).toEqual(['a', 'b', 'c']);
+  expect(results({ untilMs: 6, who: 'x' })).toBe('b');
 });

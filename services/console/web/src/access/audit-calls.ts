@@ -1,4 +1,5 @@
-// The events of the audit stream, put together: a call that changes something has two, and any may come twice. Pure.
+// Merges audit events into one record per call. A mutating call has two events, and any event can be
+// delivered twice.
 
 export interface AuditEvent {
   id: string;
@@ -11,78 +12,79 @@ export interface AuditEvent {
   region: string;
   call: string;
   on: string;
-  /** As JSON; empty: none. */
+  /** The request details as JSON, or empty. */
   details: string;
   /** `OK`, or the reason of the error. */
   outcome: string;
   message: string;
   requestId: string;
-  /** How many refusals it stands for. */
+  /** The number of rejected requests that this event represents. */
   count: number;
 }
 
-/** A call with all that is known of it. */
+/** The latest known state of one call. */
 export interface AuditRecord {
-  /** When it came in. */
-  begunMs: number;
+  /** The time at which the call was received. */
+  startedMs: number;
   event: AuditEvent;
-  /** As it is stored. */
+  /** The event as it is stored in the stream. */
   json: string;
 }
 
-/** What a call came to whose end is not recorded: it goes on, or its node died. */
-export const OPEN = 'unknown';
+/** The outcome of a call with no completion event: it is still running, or its node crashed. */
+export const UNKNOWN_OUTCOME = 'unknown';
 
-export class Calls {
-  /** By the call's id, in the order in which they came. */
+export class AuditRecords {
+  /** Records by call ID, in arrival order. */
   readonly #records = new Map<string, AuditRecord>();
   #dropped = 0;
 
-  constructor(private readonly most: number) {}
+  constructor(private readonly capacity: number) {}
 
-  take(json: string): void {
+  add(json: string): void {
     const event = parse(json);
     if (event === undefined) return;
-    const known = this.#records.get(event.id);
-    const isNews = known === undefined || (known.event.stage === 'requested' && event.stage !== 'requested');
-    if (!isNews) return;
-    this.#records.set(event.id, { begunMs: known?.begunMs ?? event.timeMs, event, json });
-    if (this.#records.size > this.most) {
+    const existing = this.#records.get(event.id);
+    const isUpdate =
+      existing === undefined || (existing.event.stage === 'requested' && event.stage !== 'requested');
+    if (!isUpdate) return;
+    this.#records.set(event.id, { startedMs: existing?.startedMs ?? event.timeMs, event, json });
+    if (this.#records.size > this.capacity) {
       const [oldest] = this.#records.keys();
       this.#records.delete(oldest ?? '');
       this.#dropped += 1;
     }
   }
 
-  /** How many had to make room. */
+  /** The number of records evicted to stay within the capacity. */
   get dropped(): number {
     return this.#dropped;
   }
 
-  /** The newest first. There is no order between regions but that of time. */
-  newest(): AuditRecord[] {
-    return [...this.#records.values()].sort((a, b) => b.begunMs - a.begunMs);
+  /** Sorts by time, which is the only ordering between regions. */
+  newestFirst(): AuditRecord[] {
+    return [...this.#records.values()].sort((a, b) => b.startedMs - a.startedMs);
   }
 }
 
 function parse(json: string): AuditEvent | undefined {
-  let said: unknown;
+  let parsed: unknown;
   try {
-    said = JSON.parse(json);
+    parsed = JSON.parse(json);
   } catch {
     return undefined;
   }
-  if (typeof said !== 'object' || said === null) return undefined;
-  const field = (name: string): unknown => Reflect.get(said, name);
+  if (typeof parsed !== 'object' || parsed === null) return undefined;
+  const field = (name: string): unknown => Reflect.get(parsed, name);
   const text = (name: string) => {
     const value = field(name);
     return typeof value === 'string' ? value : '';
   };
-  const number = (name: string, otherwise: number) => {
+  const number = (name: string, fallback: number) => {
     const value = field(name);
-    return typeof value === 'number' ? value : otherwise;
+    return typeof value === 'number' ? value : fallback;
   };
-  const stage = (['requested', 'completed', 'refused'] as const).find((one) => one === field('stage'));
+  const stage = (['requested', 'completed', 'refused'] as const).find((entry) => entry === field('stage'));
   if (stage === undefined || text('id') === '') return undefined;
   return {
     id: text('id'),
@@ -96,31 +98,34 @@ function parse(json: string): AuditEvent | undefined {
     call: text('call'),
     on: text('on'),
     details: field('details') == null ? '' : JSON.stringify(field('details')),
-    outcome: text('outcome') === '' ? OPEN : text('outcome'),
+    outcome: text('outcome') === '' ? UNKNOWN_OUTCOME : text('outcome'),
     message: text('message'),
     requestId: text('request_id'),
     count: number('count', 1),
   };
 }
 
-export interface Wanted {
+export interface AuditFilter {
   who?: string | undefined;
   what?: string | undefined;
-  /** One outcome, or `refused`: all that did not succeed. */
+  /** An exact outcome, or `refused` for every failure. */
   outcome?: string | undefined;
   untilMs?: number | undefined;
 }
 
-export function isWanted({ begunMs, event }: AuditRecord, { who, what, outcome, untilMs }: Wanted): boolean {
-  const has = (part: string | undefined, ...texts: string[]) =>
-    part === undefined || texts.some((text) => text.toLowerCase().includes(part.toLowerCase()));
+export function matchesFilter(
+  { startedMs, event }: AuditRecord,
+  { who, what, outcome, untilMs }: AuditFilter,
+): boolean {
+  const has = (part: string | undefined, ...searchTexts: string[]) =>
+    part === undefined || searchTexts.some((text) => text.toLowerCase().includes(part.toLowerCase()));
   const isOutcome =
     outcome === undefined ||
-    (outcome === 'refused' ? ![OPEN, 'OK'].includes(event.outcome) : event.outcome === outcome);
+    (outcome === 'refused' ? ![UNKNOWN_OUTCOME, 'OK'].includes(event.outcome) : event.outcome === outcome);
   return (
     isOutcome &&
     has(who, event.principal) &&
     has(what, event.call, event.on) &&
-    (untilMs === undefined || begunMs <= untilMs)
+    (untilMs === undefined || startedMs <= untilMs)
   );
 }

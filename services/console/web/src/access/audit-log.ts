@@ -1,71 +1,75 @@
-// The audit stream as a page shows it while it grows.
+// A store that follows the audit stream and publishes snapshots for the audit page.
 
 import type { StoredEvent } from '../gen/meridian/v1/events_pb';
-import type { Reader, Reading } from '../streams/events/reading';
-import { looseText } from '../streams/events/text';
-import { type AuditRecord, Calls } from './audit-calls';
+import type { Subscription, SubscriptionListener } from '../streams/events/reading';
+import { decodeUtf8Lossy } from '../streams/events/text';
+import { type AuditRecord, AuditRecords } from './audit-calls';
 
-/** Some months of changes. */
-const MOST = 20_000;
-/** How often the page is drawn anew, in milliseconds. */
-const EVERY = 250;
+/** Enough for a few months of changes. */
+const MAX_RECORDS = 20_000;
+const RENDER_INTERVAL_MS = 250;
 
-interface Shown {
-  /** The newest first. */
+interface Snapshot {
+  /** Records, newest first. */
   records: readonly AuditRecord[];
-  /** How many had to make room. */
+  /** The number of records evicted to stay within `MAX_RECORDS`. */
   dropped: number;
-  /** All that the region holds has come. */
+  /** Whether every event stored in the region has been received. */
   isCaughtUp: boolean;
-  /** Why reading broke off, or ended. */
+  /** The error that interrupted or ended the subscription. */
   error: unknown;
 }
 
-export class AuditLog implements Reader {
-  readonly #calls = new Calls(MOST);
+export class AuditLog implements SubscriptionListener {
+  readonly #calls = new AuditRecords(MAX_RECORDS);
   readonly #listeners = new Set<() => void>();
-  #shown: Shown = { records: [], dropped: 0, isCaughtUp: false, error: undefined };
+  #snapshot: Snapshot = { records: [], dropped: 0, isCaughtUp: false, error: undefined };
   #timer: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(private readonly reading: Pick<Reading, 'run'>) {}
+  constructor(private readonly subscription: Pick<Subscription, 'run'>) {}
 
   readonly subscribe = (listener: () => void): (() => void) => {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   };
 
-  readonly shown = (): Shown => this.#shown;
+  readonly snapshot = (): Snapshot => this.#snapshot;
 
-  /** Reads, or goes on, until what it gives is called. */
+  /** Starts or resumes reading, and returns a function that stops it. */
   run(): () => void {
     const stop = new AbortController();
-    this.reading.run(this, stop.signal).catch((error: unknown) => this.#tell({ error }));
+    this.subscription.run(this, stop.signal).catch((error: unknown) => this.#notify({ error }));
     return () => stop.abort();
   }
 
   events(events: readonly StoredEvent[]): void {
-    for (const { value } of events) if (value !== undefined) this.#calls.take(looseText(value));
-    this.#soon();
+    for (const { value } of events) if (value !== undefined) this.#calls.add(decodeUtf8Lossy(value));
+    this.#scheduleNotify();
   }
 
   gap(): void {}
 
   caughtUp(isCaughtUp: boolean): void {
-    if (isCaughtUp && !this.#shown.isCaughtUp) this.#tell({ isCaughtUp });
+    if (isCaughtUp && !this.#snapshot.isCaughtUp) this.#notify({ isCaughtUp });
   }
 
-  broken(error: unknown): void {
-    if (error !== this.#shown.error) this.#tell({ error });
+  setError(error: unknown): void {
+    if (error !== this.#snapshot.error) this.#notify({ error });
   }
 
-  #soon(): void {
-    this.#timer ??= setTimeout(() => this.#tell({}), EVERY);
+  #scheduleNotify(): void {
+    this.#timer ??= setTimeout(() => this.#notify({}), RENDER_INTERVAL_MS);
   }
 
-  #tell(change: Partial<Shown>): void {
+  #notify(change: Partial<Snapshot>): void {
     clearTimeout(this.#timer);
     this.#timer = undefined;
-    this.#shown = { ...this.#shown, records: this.#calls.newest(), dropped: this.#calls.dropped, ...change };
+    this.#snapshot = {
+      ...this.#snapshot,
+      records: this.#calls.newestFirst(),
+      dropped: this.#calls.dropped,
+      ...change,
+    };
     for (const listener of this.#listeners) listener();
   }
 }

@@ -1,34 +1,34 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useEffect, useMemo, useState, useSyncExternalStore } from 'react';
 import { useClient } from '../api/backend';
-import { explain } from '../api/trouble';
+import { toApiError } from '../api/trouble';
 import { EventService } from '../gen/meridian/v1/events_pb';
-import { moment, parseFrom } from '../streams/events/from';
-import { FromField, type NamedPlace } from '../streams/events/from-field';
-import { Reading } from '../streams/events/reading';
-import { save } from '../streams/events/save';
-import { plain, plainLines } from '../streams/events/text';
+import { parseFrom, parseTime } from '../streams/events/from';
+import { FromField, type StartPreset } from '../streams/events/from-field';
+import { Subscription } from '../streams/events/reading';
+import { downloadFile } from '../streams/events/save';
+import { escapeInvisible, escapeMultiline } from '../streams/events/text';
 import { TimeField } from '../streams/events/time-field';
-import { SYSTEM } from '../streams/tenants';
-import { count, counted } from '../text/human';
+import { SYSTEM_TENANT } from '../streams/tenants';
+import { formatCount, pluralise } from '../text/human';
 import { CommandLine } from '../ui/command-line';
 import { CopyButton } from '../ui/copy-button';
 import { type Column, DataTable } from '../ui/data-table';
 import { Dialog } from '../ui/dialog';
-import { Facts } from '../ui/facts';
+import { DescriptionList } from '../ui/facts';
 import { Field } from '../ui/field';
-import { Empty, Panel } from '../ui/page';
+import { EmptyState, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
-import { State, type Tone } from '../ui/state';
+import { StatusBadge, type Tone } from '../ui/state';
 import { Time } from '../ui/time';
-import { TroubleNote } from '../ui/trouble-note';
+import { ErrorAlert } from '../ui/trouble-note';
 import { AccessFrame } from './access-frame';
-import { type AuditRecord, isWanted, OPEN } from './audit-calls';
+import { type AuditRecord, matchesFilter, UNKNOWN_OUTCOME } from './audit-calls';
 import { AuditLog } from './audit-log';
 import type { AuditSearch } from './search';
 
 const route = getRouteApi('/access/audit');
-const PLACES: readonly NamedPlace[] = [
+const START_PRESETS: readonly StartPreset[] = [
   ['-1h', '1 hour ago'],
   ['-1d', '1 day ago'],
   ['-7d', '1 week ago'],
@@ -36,7 +36,7 @@ const PLACES: readonly NamedPlace[] = [
   ['start', 'Earliest record'],
 ];
 
-/** Who changed what, and who was refused, in all regions. */
+/** Lists changes and denied requests from all regions. */
 export function AuditPage() {
   const { since = '-1d' } = route.useSearch();
   return (
@@ -51,17 +51,17 @@ function AuditPanel({ since }: { since: string }) {
   const navigate = route.useNavigate();
   const { records, dropped, isCaughtUp, error } = useAudit(since);
   const [opened, setOpened] = useState<AuditRecord>();
-  const untilMs = until === undefined ? undefined : moment(until, Date.now());
-  const shown = useMemo(
-    () => records.filter((record) => isWanted(record, { who, what, outcome, untilMs })),
+  const untilMs = until === undefined ? undefined : parseTime(until, Date.now());
+  const visible = useMemo(
+    () => records.filter((record) => matchesFilter(record, { who, what, outcome, untilMs })),
     [records, who, what, outcome, untilMs],
   );
-  const columns = useMemo(() => columnsOf(setOpened), []);
+  const columns = useMemo(() => buildColumns(setOpened), []);
   const outcomes = useMemo(() => [...new Set(records.map(({ event }) => event.outcome))].sort(), [records]);
   const change = (to: AuditSearch) =>
     void navigate({ search: (before) => ({ ...before, ...to }), replace: true });
-  const trouble = error === undefined ? undefined : explain(error);
-  if (trouble !== undefined && ['STREAM_NOT_FOUND', 'TENANT_NOT_FOUND'].includes(trouble.reason)) {
+  const apiError = error === undefined ? undefined : toApiError(error);
+  if (apiError !== undefined && ['STREAM_NOT_FOUND', 'TENANT_NOT_FOUND'].includes(apiError.reason)) {
     return (
       <Panel title="Audit log">
         <p>
@@ -76,7 +76,7 @@ function AuditPanel({ since }: { since: string }) {
       <div className="fields">
         <FromField
           from={since}
-          places={PLACES}
+          presets={START_PRESETS}
           onChange={(to) => change({ since: to === '-1d' ? undefined : to })}
         />
         <TimeField label="Until" ms={untilMs} onChange={(to) => change({ until: to })} />
@@ -94,8 +94,8 @@ function AuditPanel({ since }: { since: string }) {
                   ...outcomes,
                   ...(outcome === undefined || outcome === 'refused' ? [] : [outcome]),
                 ]),
-              ].map((one) => (
-                <option key={one}>{one}</option>
+              ].map((entry) => (
+                <option key={entry}>{entry}</option>
               ))}
             </select>
           )}
@@ -113,24 +113,24 @@ function AuditPanel({ since }: { since: string }) {
           onChange={(text) => change({ what: text || undefined })}
         />
       </div>
-      <TroubleNote trouble={trouble} />
-      <p className="fine" role="status">
+      <ErrorAlert apiError={apiError} />
+      <p className="muted" role="status">
         {isCaughtUp
-          ? counted(shown.length, 'request')
-          : `Loading: ${counted(shown.length, 'request')} so far`}
-        {dropped > 0 && `; ${count(dropped)} older requests are not shown (choose a later start time)`}
+          ? pluralise(visible.length, 'request')
+          : `Loading: ${pluralise(visible.length, 'request')} so far`}
+        {dropped > 0 && `; ${formatCount(dropped)} older requests are not shown (choose a later start time)`}
       </p>
-      {shown.length > 0 ? (
-        <DataTable label="Audit records" columns={columns} rows={shown} rowKey={({ event }) => event.id} />
+      {visible.length > 0 ? (
+        <DataTable label="Audit records" columns={columns} rows={visible} rowKey={({ event }) => event.id} />
       ) : (
-        isCaughtUp && <Empty>No matching audit records.</Empty>
+        isCaughtUp && <EmptyState>No matching audit records.</EmptyState>
       )}
-      {shown.length > 0 && (
+      {visible.length > 0 && (
         <div className="row">
           <button
             type="button"
             className="small"
-            onClick={() => save('audit.ndjson', shown.map(({ json }) => `${json}\n`).join(''))}
+            onClick={() => downloadFile('audit.ndjson', visible.map(({ json }) => `${json}\n`).join(''))}
           >
             Download JSON Lines
           </button>
@@ -153,19 +153,19 @@ function useAudit(since: string) {
   const client = useClient(EventService);
   const [log] = useState(() => {
     const from = parseFrom(since, Date.now()) ?? { at: 'start' };
-    return new AuditLog(new Reading(client, { tenant: SYSTEM, stream: 'audit' }, from));
+    return new AuditLog(new Subscription(client, { tenant: SYSTEM_TENANT, stream: 'audit' }, from));
   });
   useEffect(() => log.run(), [log]);
-  return useSyncExternalStore(log.subscribe, log.shown);
+  return useSyncExternalStore(log.subscribe, log.snapshot);
 }
 
 function toneOf({ event: { outcome } }: AuditRecord): Tone {
   if (outcome === 'OK') return 'good';
   if (outcome === 'UNCHANGED') return 'quiet';
-  return outcome === OPEN ? 'unknown' : 'bad';
+  return outcome === UNKNOWN_OUTCOME ? 'unknown' : 'bad';
 }
 
-function columnsOf(onOpen: (record: AuditRecord) => void): Column<AuditRecord>[] {
+function buildColumns(onOpen: (record: AuditRecord) => void): Column<AuditRecord>[] {
   return [
     {
       id: 'time',
@@ -173,22 +173,24 @@ function columnsOf(onOpen: (record: AuditRecord) => void): Column<AuditRecord>[]
       width: '12rem',
       cell: (record) => (
         <button type="button" className="link" onClick={() => onOpen(record)}>
-          <Time at={record.begunMs} />
+          <Time at={record.startedMs} />
         </button>
       ),
     },
-    { id: 'who', header: 'Principal', cell: ({ event }) => plain(event.principal) },
+    { id: 'who', header: 'Principal', cell: ({ event }) => escapeInvisible(event.principal) },
     {
       id: 'call',
       header: 'Action',
-      cell: ({ event }) => <span title={event.call}>{plain(event.call.split('.').at(-1) ?? '')}</span>,
+      cell: ({ event }) => (
+        <span title={event.call}>{escapeInvisible(event.call.split('.').at(-1) ?? '')}</span>
+      ),
     },
     {
       id: 'on',
       header: 'Resource',
       cell: ({ event }) => (
-        <bdi dir="ltr" title={plain(event.on)}>
-          {plain(event.on)}
+        <bdi dir="ltr" title={escapeInvisible(event.on)}>
+          {escapeInvisible(event.on)}
         </bdi>
       ),
     },
@@ -196,43 +198,46 @@ function columnsOf(onOpen: (record: AuditRecord) => void): Column<AuditRecord>[]
       id: 'outcome',
       header: 'Outcome',
       cell: (record) => (
-        <State tone={toneOf(record)} title={plain(record.event.message)}>
-          {plain(record.event.outcome)}
-          {record.event.count > 1 && ` (${count(record.event.count)} times)`}
-        </State>
+        <StatusBadge tone={toneOf(record)} title={escapeInvisible(record.event.message)}>
+          {escapeInvisible(record.event.outcome)}
+          {record.event.count > 1 && ` (${formatCount(record.event.count)} times)`}
+        </StatusBadge>
       ),
     },
   ];
 }
 
 function RecordDialog({ record, onClose }: { record: AuditRecord; onClose: () => void }) {
-  const { event, begunMs, json } = record;
+  const { event, startedMs, json } = record;
   return (
-    <Dialog title={plain(event.call)} onClose={onClose} wide>
+    <Dialog title={escapeInvisible(event.call)} onClose={onClose} wide>
       <div className="stack">
-        <Facts
+        <DescriptionList
           rows={[
-            ['Time', <Time key="time" at={begunMs} precise both />],
-            ['Principal', plain(event.principal)],
-            ['API key', event.apiKey && <code>{plain(event.apiKey)}</code>],
-            ['Client address', plain(event.from)],
-            ['Resource', plain(event.on)],
+            ['Time', <Time key="time" at={startedMs} precise showUtc />],
+            ['Principal', escapeInvisible(event.principal)],
+            ['API key', event.apiKey && <code>{escapeInvisible(event.apiKey)}</code>],
+            ['Client address', escapeInvisible(event.from)],
+            ['Resource', escapeInvisible(event.on)],
             [
               'Outcome',
-              <State key="outcome" tone={toneOf(record)}>
-                {plain(event.outcome)}
-              </State>,
+              <StatusBadge key="outcome" tone={toneOf(record)}>
+                {escapeInvisible(event.outcome)}
+              </StatusBadge>,
             ],
-            ['Denied', event.count > 1 ? `${count(event.count)} times` : undefined],
-            ['Handled by', event.node > 0 ? `node ${event.node} in ${plain(event.region)}` : undefined],
-            ['Request ID', event.requestId && <code>{plain(event.requestId)}</code>],
+            ['Denied', event.count > 1 ? `${formatCount(event.count)} times` : undefined],
+            [
+              'Handled by',
+              event.node > 0 ? `node ${event.node} in ${escapeInvisible(event.region)}` : undefined,
+            ],
+            ['Request ID', event.requestId && <code>{escapeInvisible(event.requestId)}</code>],
           ]}
         />
-        {event.message !== '' && <p>{plain(event.message)}</p>}
+        {event.message !== '' && <p>{escapeInvisible(event.message)}</p>}
         {event.details !== '' && (
           <>
             <h3>Request details</h3>
-            <pre className="wrap">{plainLines(JSON.stringify(JSON.parse(event.details), null, 2))}</pre>
+            <pre className="wrap">{escapeMultiline(JSON.stringify(JSON.parse(event.details), null, 2))}</pre>
           </>
         )}
         <div className="row">

@@ -1,38 +1,46 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useCallback, useMemo, useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { AccessService, type Grant } from '../gen/meridian/v1/access_pb';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
 import type { Column } from '../ui/data-table';
 import { Dialog } from '../ui/dialog';
 import { TextField } from '../ui/text-field';
-import { useManages } from './access-frame';
-import { Ask } from './ask';
+import { useAccessManagement } from './access-frame';
+import { PermissionCheck } from './ask';
 import { useAccounts, useGrants } from './lists';
 import { ManagedList } from './managed-list';
-import { isRole, principalError, RESOURCES, ROLE_NAMES, ROLES, type Role, resourceError } from './roles';
+import {
+  isRole,
+  principalError,
+  RESOURCE_SYNTAX,
+  ROLE_NAMES,
+  ROLES,
+  type Role,
+  resourceError,
+} from './roles';
 import type { GrantsSearch } from './search';
 
 const route = getRouteApi('/access/grants');
 
-type Given = Pick<Grant, 'principal' | 'role' | 'resource'>;
+type GrantFields = Pick<Grant, 'principal' | 'role' | 'resource'>;
 
-const texts = ({ principal, role, resource }: Given) => [principal, role, resource];
-/** As an address and the audit stream have it: none of the three has a space. */
-const written = (grant: Given) => texts(grant).join(' ');
+const searchTexts = ({ principal, role, resource }: GrantFields) => [principal, role, resource];
+/** Formats a grant as in URLs and the audit stream. None of its three parts contains a space. */
+const formatGrant = (grant: GrantFields) => searchTexts(grant).join(' ');
 
-function read(text: string): Given {
+function parseGrant(text: string): GrantFields {
   const [principal = '', role = '', resource = ''] = text.split(' ');
   return { principal, role, resource };
 }
 
-/** Who may do what. */
+/** Lists, creates and revokes grants. */
 export function GrantsPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
-  const manages = useManages();
-  const accounts = useAccounts(manages.all);
+  const management = useAccessManagement();
+  const accounts = useAccounts(management.all);
   const grants = useGrants();
   const principals = useMemo(
     () =>
@@ -52,27 +60,27 @@ export function GrantsPage() {
   return (
     <ManagedList
       title="Grants"
-      thing="grant"
+      itemName="grant"
       verb="Revoke"
-      mayManage={manages.some}
+      canManage={management.some}
       pages={grants}
       columns={COLUMNS}
-      rowKey={written}
-      texts={texts}
+      rowKey={formatGrant}
+      searchTexts={searchTexts}
       search={search}
       onChange={change}
-      none="No grants yet."
-      onCreate={(proposed, close) => (
-        <CreateDialog proposed={read(proposed)} principals={principals} onClose={close} />
+      emptyText="No grants yet."
+      onCreate={(initial, close) => (
+        <CreateDialog initial={parseGrant(initial)} principals={principals} onClose={close} />
       )}
-      onDelete={(grant, close) => <DeleteDialog grant={read(grant)} onClose={close} />}
+      onDelete={(grant, close) => <DeleteDialog grant={parseGrant(grant)} onClose={close} />}
     >
-      {manages.all && (
-        <Ask
-          asked={search}
-          onAsk={(to) => change(to, true)}
+      {management.all && (
+        <PermissionCheck
+          requested={search}
+          onQueryChange={(to) => change(to, true)}
           principals={principals}
-          onGrant={(grant) => change({ do: 'create', row: written(grant) })}
+          onGrant={(grant) => change({ do: 'create', row: formatGrant(grant) })}
         />
       )}
     </ManagedList>
@@ -101,16 +109,16 @@ const COLUMNS: Column<Grant>[] = [
 ];
 
 interface CreateDialogProps {
-  proposed: Given;
+  initial: GrantFields;
   principals: readonly string[];
   onClose: () => void;
 }
 
-function CreateDialog({ proposed, principals, onClose }: CreateDialogProps) {
-  const create = useAct(AccessService.method.createGrant);
-  const [principal, setPrincipal] = useState(proposed.principal);
-  const [role, setRole] = useState<Role>(isRole(proposed.role) ? proposed.role : 'viewer');
-  const [resource, setResource] = useState(proposed.resource);
+function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
+  const create = useRpcMutation(AccessService.method.createGrant);
+  const [principal, setPrincipal] = useState(initial.principal);
+  const [role, setRole] = useState<Role>(isRole(initial.role) ? initial.role : 'viewer');
+  const [resource, setResource] = useState(initial.resource);
   const isReady =
     [principal, resource].every((text) => text !== '') &&
     !principalError(principal) &&
@@ -121,7 +129,7 @@ function CreateDialog({ proposed, principals, onClose }: CreateDialogProps) {
       verb="Create"
       command={isReady ? ['grant', 'create', principal, role, resource] : undefined}
       isReady={isReady}
-      act={create}
+      mutation={create}
       onRun={() => create.run({ grant: { principal, role, resource } }, onClose)}
       onClose={onClose}
     >
@@ -129,8 +137,8 @@ function CreateDialog({ proposed, principals, onClose }: CreateDialogProps) {
         label="Principal"
         hint="user:NAME@example.com or service:NAME."
         error={principalError(principal)}
-        known={principals}
-        isFirst
+        suggestions={principals}
+        hasInitialFocus
         isRequired
         value={principal}
         onChange={setPrincipal}
@@ -144,7 +152,7 @@ function CreateDialog({ proposed, principals, onClose }: CreateDialogProps) {
       />
       <TextField
         label="Resource"
-        hint={`${RESOURCES} The stream does not have to exist yet.`}
+        hint={`${RESOURCE_SYNTAX} The stream does not have to exist yet.`}
         error={resourceError(resource, role)}
         isRequired
         placeholder="default/orders"
@@ -155,8 +163,8 @@ function CreateDialog({ proposed, principals, onClose }: CreateDialogProps) {
   );
 }
 
-function DeleteDialog({ grant, onClose }: { grant: Given; onClose: () => void }) {
-  const remove = useAct(AccessService.method.deleteGrant);
+function DeleteDialog({ grant, onClose }: { grant: GrantFields; onClose: () => void }) {
+  const remove = useRpcMutation(AccessService.method.deleteGrant);
   const { principal, role, resource } = grant;
   if (resource === '') {
     return (
@@ -170,7 +178,7 @@ function DeleteDialog({ grant, onClose }: { grant: Given; onClose: () => void })
       title="Revoke grant"
       verb="Revoke"
       command={['grant', 'delete', principal, role, resource]}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ grant: { principal, role, resource } }, onClose)}
       onClose={onClose}
     >

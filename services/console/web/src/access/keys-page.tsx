@@ -1,18 +1,18 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useCallback, useMemo, useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { AccessService, type ApiKey, type CreateApiKeyResponse } from '../gen/meridian/v1/access_pb';
-import { save } from '../streams/events/save';
+import { downloadFile } from '../streams/events/save';
 import { useWhoAmI } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
 import { CopyButton } from '../ui/copy-button';
 import type { Column } from '../ui/data-table';
 import { Dialog } from '../ui/dialog';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
-import { useManages } from './access-frame';
+import { useAccessManagement } from './access-frame';
 import { useAccounts, useKeys } from './lists';
 import { ManagedList } from './managed-list';
 import { principalError } from './roles';
@@ -21,16 +21,16 @@ import type { ListSearch } from './search';
 const route = getRouteApi('/access/keys');
 const DAY_MS = 86_400_000;
 const key = ({ id }: ApiKey) => id;
-const texts = ({ id, principal }: ApiKey) => [id, principal];
+const searchTexts = ({ id, principal }: ApiKey) => [id, principal];
 
-/** By what callers are known. */
+/** Lists, creates and revokes API keys. */
 export function KeysPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
-  const { all: mayManage } = useManages();
-  const own = useWhoAmI()?.apiKeyId;
+  const { all: canManage } = useAccessManagement();
+  const currentKeyId = useWhoAmI()?.apiKeyId;
   const keys = useKeys();
-  const columns = useMemo(() => columnsOf(own), [own]);
+  const columns = useMemo(() => buildColumns(currentKeyId), [currentKeyId]);
   const change = useCallback(
     (to: ListSearch, replace = false) =>
       void navigate({ search: (before) => ({ ...before, ...to }), replace }),
@@ -39,24 +39,24 @@ export function KeysPage() {
   return (
     <ManagedList
       title="API keys"
-      thing="API key"
+      itemName="API key"
       verb="Revoke"
-      mayManage={mayManage}
+      canManage={canManage}
       pages={keys}
       columns={columns}
       rowKey={key}
-      texts={texts}
+      searchTexts={searchTexts}
       search={search}
       onChange={change}
-      none="No API keys yet."
-      onCreate={(proposed, close) => <CreateDialog proposed={proposed} onClose={close} />}
-      onDelete={(id, close) => <RevokeDialog id={id} isOwn={id === own} onClose={close} />}
+      emptyText="No API keys yet."
+      onCreate={(initial, close) => <CreateDialog initial={initial} onClose={close} />}
+      onDelete={(id, close) => <RevokeDialog id={id} isOwn={id === currentKeyId} onClose={close} />}
     />
   );
 }
 
-/** `own` is the key that the caller came with. */
-function columnsOf(own: string | undefined): Column<ApiKey>[] {
+/** `currentKeyId` is the key that the caller logged in with. */
+function buildColumns(currentKeyId: string | undefined): Column<ApiKey>[] {
   return [
     {
       id: 'principal',
@@ -69,7 +69,7 @@ function columnsOf(own: string | undefined): Column<ApiKey>[] {
       header: 'Key ID',
       cell: ({ id }) => (
         <>
-          <code>{id}</code> {id === own && <span className="fine">your current key</span>}
+          <code>{id}</code> {id === currentKeyId && <span className="muted">your current key</span>}
         </>
       ),
     },
@@ -83,7 +83,7 @@ function columnsOf(own: string | undefined): Column<ApiKey>[] {
       id: 'used',
       header: 'Last used',
       sortBy: ({ lastUsedMs }) => lastUsedMs,
-      cell: ({ lastUsedMs }) => <Moment at={lastUsedMs} />,
+      cell: ({ lastUsedMs }) => <OptionalTime at={lastUsedMs} />,
     },
     {
       id: 'expires',
@@ -91,33 +91,33 @@ function columnsOf(own: string | undefined): Column<ApiKey>[] {
       sortBy: ({ expiresAtMs }) => (expiresAtMs === 0n ? undefined : expiresAtMs),
       cell: ({ expiresAtMs }) =>
         expiresAtMs !== 0n && expiresAtMs < BigInt(Date.now()) ? (
-          <State tone="quiet">expired</State>
+          <StatusBadge tone="quiet">expired</StatusBadge>
         ) : (
-          <Moment at={expiresAtMs} />
+          <OptionalTime at={expiresAtMs} />
         ),
     },
   ];
 }
 
-/** To the hour, where it says when a key was used. */
-function Moment({ at }: { at: bigint }) {
+/** Shows a time, or "never" for 0. A key's last use is accurate only to the hour. */
+function OptionalTime({ at }: { at: bigint }) {
   return at === 0n ? 'never' : <Time at={at} />;
 }
 
-const LIVES = [
+const LIFETIMES = [
   [30, '30 days'],
   [90, '90 days'],
   [365, '1 year'],
   [0, 'never'],
 ] as const;
 
-function CreateDialog({ proposed, onClose }: { proposed: string; onClose: () => void }) {
-  const create = useAct(AccessService.method.createApiKey);
+function CreateDialog({ initial, onClose }: { initial: string; onClose: () => void }) {
+  const create = useRpcMutation(AccessService.method.createApiKey);
   const accounts = useAccounts();
-  const [principal, setPrincipal] = useState(proposed);
-  const [days, setDays] = useState<(typeof LIVES)[number][0]>(90);
-  const [made, setMade] = useState<CreateApiKeyResponse>();
-  if (made !== undefined) return <Made made={made} onClose={onClose} />;
+  const [principal, setPrincipal] = useState(initial);
+  const [days, setDays] = useState<(typeof LIFETIMES)[number][0]>(90);
+  const [created, setCreated] = useState<CreateApiKeyResponse>();
+  if (created !== undefined) return <SecretDialog created={created} onClose={onClose} />;
   const isReady = principal !== '' && principalError(principal) === undefined;
   return (
     <ActionDialog
@@ -131,17 +131,17 @@ function CreateDialog({ proposed, onClose }: { proposed: string; onClose: () => 
               principal,
               ...(days === 0 ? [] : ['--expires-in', `${days}d`]),
               '--file',
-              fileOf(principal),
+              keyFileName(principal),
             ]
           : undefined
       }
       isReady={isReady}
-      act={create}
+      mutation={create}
       onRun={() => {
         const expiresAtMs = days === 0 ? 0n : BigInt(Date.now() + days * DAY_MS);
-        create.run({ principal, expiresAtMs }, (answer) => {
-          setMade(answer);
-          // Nothing else on the page keeps the secret.
+        create.run({ principal, expiresAtMs }, (response) => {
+          setCreated(response);
+          // Remove the secret from the mutation's state.
           create.reset();
         });
       }}
@@ -151,25 +151,31 @@ function CreateDialog({ proposed, onClose }: { proposed: string; onClose: () => 
         label="Principal"
         hint="user:NAME@example.com, or an existing service account."
         error={principalError(principal)}
-        known={accounts.rows.map(({ name }) => name)}
-        isFirst
+        suggestions={accounts.rows.map(({ name }) => name)}
+        hasInitialFocus
         isRequired
         value={principal}
         onChange={setPrincipal}
       />
-      <ChoiceField label="Expires after" value={days} choices={LIVES} onChange={setDays} />
+      <ChoiceField label="Expires after" value={days} choices={LIFETIMES} onChange={setDays} />
     </ActionDialog>
   );
 }
 
 /** `service:billing` → `billing.key`. */
-function fileOf(principal: string): string {
+function keyFileName(principal: string): string {
   return `${principal.replace(/^\w+:/, '').replaceAll(/[^\w.-]/g, '_')}.key`;
 }
 
-/** The secret, this once. It stays until somebody says that they have it. */
-function Made({ made: { key, secret }, onClose }: { made: CreateApiKeyResponse; onClose: () => void }) {
-  const file = fileOf(key?.principal ?? 'api');
+/** Shows a new key's secret once. The dialog stays open until the user confirms having saved it. */
+function SecretDialog({
+  created: { key, secret },
+  onClose,
+}: {
+  created: CreateApiKeyResponse;
+  onClose: () => void;
+}) {
+  const file = keyFileName(key?.principal ?? 'api');
   return (
     <Dialog title={`API key for ${key?.principal}`}>
       <div className="stack">
@@ -182,7 +188,7 @@ function Made({ made: { key, secret }, onClose }: { made: CreateApiKeyResponse; 
           <CopyButton text={secret} />
         </div>
         <div className="row">
-          <button type="button" onClick={() => save(file, `${secret}\n`)}>
+          <button type="button" onClick={() => downloadFile(file, `${secret}\n`)}>
             Download {file}
           </button>
         </div>
@@ -206,14 +212,14 @@ function Made({ made: { key, secret }, onClose }: { made: CreateApiKeyResponse; 
 }
 
 function RevokeDialog({ id, isOwn, onClose }: { id: string; isOwn: boolean; onClose: () => void }) {
-  const revoke = useAct(AccessService.method.revokeApiKey);
+  const revoke = useRpcMutation(AccessService.method.revokeApiKey);
   return (
     <ActionDialog
       title="Revoke API key"
       verb="Revoke permanently"
       command={['api-key', 'revoke', id]}
       confirm={id}
-      act={revoke}
+      mutation={revoke}
       onRun={() => revoke.run({ id }, onClose)}
       onClose={onClose}
     >

@@ -1,65 +1,65 @@
 import { useMemo } from 'react';
 import type { Pages } from '../api/pages';
-import { matches } from '../node/matching';
-import { counted } from '../text/human';
+import { matchesSearch } from '../node/matching';
+import { pluralise } from '../text/human';
 import { type Column, DataTable } from '../ui/data-table';
-import { OldNote } from '../ui/old-note';
-import { Empty, Panel } from '../ui/page';
+import { StaleDataNotice } from '../ui/old-note';
+import { EmptyState, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
 import type { ListSearch } from './search';
 
 export interface ListPanelProps<Row> {
   title: string;
-  /** One of them. */
-  thing: string;
+  /** The singular noun for a row, such as `grant`. */
+  itemName: string;
   pages: Pages<Row>;
   columns: readonly Column<Row>[];
   rowKey: (row: Row) => string;
-  /** What is searched. The same function as long as nothing changes. */
-  texts: (row: Row) => readonly string[];
+  /** Returns the strings that a search matches. Must be referentially stable. */
+  searchTexts: (row: Row) => readonly string[];
   search: ListSearch;
   onSearch: (to: Pick<ListSearch, 'q' | 'sort'>) => void;
-  /** What there is to say where there are none. */
-  none: string;
+  /** The message shown if the list is empty. */
+  emptyText: string;
 }
 
-/** A list to search and to sort. */
+/** A panel with a searchable, sortable table. */
 export function ListPanel<Row extends object>(props: ListPanelProps<Row>) {
-  const { title, thing, pages, columns, rowKey, texts, search, onSearch, none } = props;
-  const { rows, isLoading, at, trouble } = pages;
+  const { title, itemName, pages, columns, rowKey, searchTexts, search, onSearch, emptyText } = props;
+  const { rows, isLoading, at, apiError } = pages;
   const { q, sort } = search;
-  const shown = useMemo(
-    () => (q === undefined ? rows : rows.filter((row) => matches(q, texts(row)))),
-    [rows, q, texts],
+  const visible = useMemo(
+    () => (q === undefined ? rows : rows.filter((row) => matchesSearch(q, searchTexts(row)))),
+    [rows, q, searchTexts],
   );
   return (
     <Panel
       title={title}
-      beside={
+      headerExtra={
         <SearchField
-          label={`Search ${thing}s`}
+          label={`Search ${itemName}s`}
           value={q ?? ''}
           onChange={(text) => onSearch({ q: text === '' ? undefined : text })}
         />
       }
     >
-      <OldNote reading={{ data: isLoading ? undefined : rows, at, trouble }} />
+      <StaleDataNotice query={{ data: isLoading ? undefined : rows, at, apiError }} />
       {isLoading ? (
-        trouble === undefined && <p role="status">Loading…</p>
-      ) : shown.length > 0 ? (
+        apiError === undefined && <p role="status">Loading…</p>
+      ) : visible.length > 0 ? (
         <>
-          <p className="fine">{counted(shown.length, thing)}</p>
+          <p className="muted">{pluralise(visible.length, itemName)}</p>
           <DataTable
-            label={`List of ${thing}s`}
+            label={`List of ${itemName}s`}
             columns={columns}
-            rows={shown}
+            rows={visible}
             rowKey={rowKey}
             sort={sort}
             onSort={(to) => onSearch({ sort: to })}
           />
         </>
       ) : (
-        <Empty>{rows.length === 0 ? none : `No ${thing}s match your search.`}</Empty>
+        <EmptyState>{rows.length === 0 ? emptyText : `No ${itemName}s match your search.`}</EmptyState>
       )}
     </Panel>
   );

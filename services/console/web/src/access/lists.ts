@@ -1,14 +1,14 @@
-// All accounts, keys and grants: there are few enough to have them whole.
+// Hooks that load all service accounts, API keys and grants. These lists are small enough to load in full.
 
 import { type Pages, usePages } from '../api/pages';
 import { AccessService, type ApiKey, type Grant, type ServiceAccount } from '../gen/meridian/v1/access_pb';
 
-const ask = (pageToken: string) => ({ pageToken });
+const makeRequest = (pageToken: string) => ({ pageToken });
 
 export function useAccounts(enabled = true): Pages<ServiceAccount> {
   return usePages(
     AccessService.method.listServiceAccounts,
-    ask,
+    makeRequest,
     ({ serviceAccounts, nextPageToken }) => ({ rows: serviceAccounts, next: nextPageToken }),
     { all: true, enabled },
   );
@@ -17,7 +17,7 @@ export function useAccounts(enabled = true): Pages<ServiceAccount> {
 export function useKeys(): Pages<ApiKey> {
   return usePages(
     AccessService.method.listApiKeys,
-    ask,
+    makeRequest,
     ({ keys, nextPageToken }) => ({ rows: keys, next: nextPageToken }),
     {
       all: true,
@@ -28,7 +28,7 @@ export function useKeys(): Pages<ApiKey> {
 export function useGrants(): Pages<Grant> {
   return usePages(
     AccessService.method.listGrants,
-    ask,
+    makeRequest,
     ({ grants, nextPageToken }) => ({ rows: grants, next: nextPageToken }),
     {
       all: true,

@@ -1,5 +1,5 @@
-// What the lists of accounts, keys, grants and tenants have in common: a row is made by one dialog and taken away by another, and the
-// address says which is open.
+// The list page shared by accounts, keys, grants and tenants, with a create and a delete dialog. The URL
+// selects the open dialog.
 
 import { type ReactNode, useMemo } from 'react';
 import type { Column } from '../ui/data-table';
@@ -7,79 +7,85 @@ import { AccessFrame } from './access-frame';
 import { ListPanel, type ListPanelProps } from './list-panel';
 import type { ListSearch } from './search';
 
-/** Stay the same as long as nothing changes, as the columns do. */
+/** The buttons of each row. Like the columns, these props must be referentially stable. */
 interface RowActions<Row> {
-  /** What takes a row away: `Delete`. */
+  /** The label of the button that removes a row, such as `Delete`. */
   verb: string;
-  /** Changes the address, as a step of its own or in the place of the last one. */
+  /** Updates the URL, adding a history entry unless `replace` is set. */
   onChange: (to: ListSearch, replace?: boolean) => void;
   rowKey: (row: Row) => string;
-  /** It is always there. */
-  isFixed?: (row: Row) => boolean;
-  /** Another button of a row. */
-  more?: (row: Row) => ReactNode;
+  /** Whether the row is built in and cannot be deleted. */
+  isBuiltIn?: (row: Row) => boolean;
+  /** Renders an additional button for a row. */
+  extraAction?: (row: Row) => ReactNode;
 }
 
 interface ManagedListProps<Row> extends Omit<ListPanelProps<Row>, 'onSearch'>, RowActions<Row> {
-  mayManage: boolean;
-  /** The dialog for a new one; `proposed` is what it begins with. */
-  onCreate: (proposed: string, close: () => void) => ReactNode;
-  /** The dialog that takes a row away, by its key. */
+  canManage: boolean;
+  /** Renders the create dialog, prefilled with `initial`. */
+  onCreate: (initial: string, close: () => void) => ReactNode;
+  /** Renders the delete dialog for the row with this key. */
   onDelete: (row: string, close: () => void) => ReactNode;
   children?: ReactNode;
 }
 
 export function ManagedList<Row extends object>(props: ManagedListProps<Row>) {
-  const { mayManage, onCreate, onDelete, children, ...list } = props;
-  const { thing, columns, search, verb, onChange, rowKey, isFixed, more } = list;
-  const shown = useMemo(
+  const { canManage, onCreate, onDelete, children, ...list } = props;
+  const { itemName, columns, search, verb, onChange, rowKey, isBuiltIn, extraAction } = list;
+  const allColumns = useMemo(
     () =>
-      mayManage
+      canManage
         ? [
             ...columns,
-            actions(thing, { verb, onChange, rowKey, ...(isFixed && { isFixed }), ...(more && { more }) }),
+            actionsColumn(itemName, {
+              verb,
+              onChange,
+              rowKey,
+              ...(isBuiltIn && { isBuiltIn }),
+              ...(extraAction && { extraAction }),
+            }),
           ]
         : columns,
-    [mayManage, columns, thing, verb, onChange, rowKey, isFixed, more],
+    [canManage, columns, itemName, verb, onChange, rowKey, isBuiltIn, extraAction],
   );
   const close = () => onChange({ do: undefined, row: undefined });
   return (
     <AccessFrame
-      beside={
-        mayManage && (
+      headerExtra={
+        canManage && (
           <button
             type="button"
             className="primary"
             onClick={() => onChange({ do: 'create', row: undefined })}
           >
-            Create {thing}…
+            Create {itemName}…
           </button>
         )
       }
     >
-      <ListPanel {...list} columns={shown} onSearch={(to) => onChange(to, true)} />
+      <ListPanel {...list} columns={allColumns} onSearch={(to) => onChange(to, true)} />
       {children}
-      {mayManage && search.do === 'create' && onCreate(search.row ?? '', close)}
-      {mayManage && search.do === 'delete' && search.row !== undefined && onDelete(search.row, close)}
+      {canManage && search.do === 'create' && onCreate(search.row ?? '', close)}
+      {canManage && search.do === 'delete' && search.row !== undefined && onDelete(search.row, close)}
     </AccessFrame>
   );
 }
 
-function actions<Row>(
-  thing: string,
-  { verb, onChange, rowKey, isFixed, more }: RowActions<Row>,
+function actionsColumn<Row>(
+  itemName: string,
+  { verb, onChange, rowKey, isBuiltIn, extraAction }: RowActions<Row>,
 ): Column<Row> {
   return {
     id: 'actions',
     header: 'Actions',
     cell: (row) => (
       <span className="row">
-        {more?.(row)}
-        {isFixed?.(row) !== true && (
+        {extraAction?.(row)}
+        {isBuiltIn?.(row) !== true && (
           <button
             type="button"
             className="small"
-            aria-label={`${verb} ${thing} ${rowKey(row)}`}
+            aria-label={`${verb} ${itemName} ${rowKey(row)}`}
             onClick={() => onChange({ do: 'delete', row: rowKey(row) })}
           >
             {verb}

@@ -1,7 +1,7 @@
 import { expect, test } from 'vitest';
 import { isRole, principalError, resourceError } from './roles';
 
-test('what nobody can be, and nothing can be granted on, is said before a node says it', () => {
+test('validates principals and resources', () => {
   for (const good of ['user:ada@example.com', 'service:billing', ''])
     expect(principalError(good), good).toBeUndefined();
   for (const bad of ['ada', 'node:3', 'user:', 'user:a b', 'service:a/b'])

@@ -1,4 +1,4 @@
-// What can be granted, in the words that are stored.
+// Roles and permissions, under their stored names, and validation of grants.
 
 export const PERMISSIONS = [
   'view',
@@ -34,7 +34,7 @@ export function isRole(text: string): text is Role {
   return Object.hasOwn(ROLES, text);
 }
 
-/** What is wrong with the name of a user or a service account. */
+/** Returns an error message if the name of a user or service account is invalid. */
 export function principalError(name: string): string | undefined {
   if (name === '') return undefined;
   return /^(user|service):[\w.@+-]+$/.test(name)
@@ -42,14 +42,15 @@ export function principalError(name: string): string | undefined {
     : 'Expected user:NAME@example.com or service:NAME.';
 }
 
-/** What a grant can be for. */
-export const RESOURCES = 'cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or TENANT/STREAM@GROUP.';
+/** The forms that a grant's resource can take, for hints and errors. */
+export const RESOURCE_SYNTAX = 'cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or TENANT/STREAM@GROUP.';
 
-/** What is wrong with what a grant is for, of this role if it is given. */
+/** Returns an error message if the resource is invalid, or if `role` cannot be granted on it. */
 export function resourceError(resource: string, role?: Role): string | undefined {
   if (resource === '' || resource === 'cluster') return undefined;
   if (role === 'billing') return 'The billing role can be granted only on cluster.';
-  if (!/^[\w][\w.-]*\/(\*|[\w][\w.-]*(\*|@[\w][\w.-]*)?)$/.test(resource)) return `Expected ${RESOURCES}`;
+  if (!/^[\w][\w.-]*\/(\*|[\w][\w.-]*(\*|@[\w][\w.-]*)?)$/.test(resource))
+    return `Expected ${RESOURCE_SYNTAX}`;
   const isRead = role === undefined || role === 'viewer' || role === 'consumer';
   return isRead || !resource.includes('@')
     ? undefined

@@ -1,14 +1,14 @@
 import { createRoute, lazyRouteComponent } from '@tanstack/react-router';
 import { rootRoute } from '../app/root-route';
-import { parseAsk, parseAudit, parseGrants, parseList } from './search';
+import { parseAudit, parseGrants, parseList, parsePermissionCheck } from './search';
 
 const getParentRoute = () => rootRoute;
 
 const whoRoute = createRoute({
   getParentRoute,
   path: '/access',
-  validateSearch: parseAsk,
-  component: lazyRouteComponent(() => import('./who-page'), 'WhoPage'),
+  validateSearch: parsePermissionCheck,
+  component: lazyRouteComponent(() => import('./who-page'), 'IdentityPage'),
 });
 
 const accountsRoute = createRoute({

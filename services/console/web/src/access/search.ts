@@ -1,64 +1,64 @@
-// What the addresses of these pages say.
+// URL search parameters of the Access pages.
 
-import { choice, text } from '../text/address';
+import { enumParam, textParam } from '../text/address';
 import { PERMISSIONS, type Permission } from './roles';
 
 type Search = Record<string, unknown>;
 
-/** What somebody asks about what may be done. */
-export interface AskSearch {
-  /** A principal; absent: the caller. */
+/** The inputs of the permission check. */
+export interface PermissionCheckSearch {
+  /** The principal to check. Defaults to the caller. */
   who?: string | undefined;
   may?: Permission | undefined;
   on?: string | undefined;
 }
 
-export function parseAsk(search: Search): AskSearch {
-  return { who: text(search.who), may: choice(search.may, PERMISSIONS), on: text(search.on) };
+export function parsePermissionCheck(search: Search): PermissionCheckSearch {
+  return { who: textParam(search.who), may: enumParam(search.may, PERMISSIONS), on: textParam(search.on) };
 }
 
 export interface ListSearch {
-  /** In the rows. */
+  /** Search text that filters the rows. */
   q?: string | undefined;
   sort?: string | undefined;
-  /** The dialog that is open. */
+  /** The open dialog. */
   do?: 'create' | 'delete' | undefined;
-  /** The row that it is about, or what a new one begins with. */
+  /** The key of the row to delete, or the initial value of the create dialog. */
   row?: string | undefined;
 }
 
 export function parseList(search: Search): ListSearch {
   return {
-    q: text(search.q),
-    sort: text(search.sort),
-    do: choice(search.do, ['create', 'delete']),
-    row: text(search.row),
+    q: textParam(search.q),
+    sort: textParam(search.sort),
+    do: enumParam(search.do, ['create', 'delete']),
+    row: textParam(search.row),
   };
 }
 
-export interface GrantsSearch extends ListSearch, AskSearch {}
+export interface GrantsSearch extends ListSearch, PermissionCheckSearch {}
 
 export function parseGrants(search: Search): GrantsSearch {
-  return { ...parseList(search), ...parseAsk(search) };
+  return { ...parseList(search), ...parsePermissionCheck(search) };
 }
 
 export interface AuditSearch {
-  /** Where it begins, as `meridian audit --since` takes it; absent: a day ago. */
+  /** The start time, in the syntax of `meridian audit --since`. Defaults to one day ago. */
   since?: string | undefined;
   until?: string | undefined;
   who?: string | undefined;
-  /** In the names of calls, and of what they were on. */
+  /** Search text for method names and resources. */
   what?: string | undefined;
-  /** `refused`: all that did not succeed. */
+  /** An exact outcome, or `refused` for every failure. */
   outcome?: string | undefined;
 }
 
 export function parseAudit(search: Search): AuditSearch {
   return {
-    since: text(search.since),
-    until: text(search.until),
-    who: text(search.who),
-    what: text(search.what),
-    outcome: text(search.outcome),
+    since: textParam(search.since),
+    until: textParam(search.until),
+    who: textParam(search.who),
+    what: textParam(search.what),
+    outcome: textParam(search.outcome),
   };
 }

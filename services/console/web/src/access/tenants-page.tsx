@@ -1,31 +1,31 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
 import { AccessService, type Tenant } from '../gen/meridian/v1/access_pb';
 import { nameError } from '../streams/settings';
-import { SYSTEM } from '../streams/tenants';
+import { SYSTEM_TENANT } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
 import { TextField } from '../ui/text-field';
-import { useManages } from './access-frame';
+import { useAccessManagement } from './access-frame';
 import { ManagedList } from './managed-list';
 import type { ListSearch } from './search';
 
 const route = getRouteApi('/access/tenants');
-const ask = (pageToken: string) => ({ pageToken });
+const makeRequest = (pageToken: string) => ({ pageToken });
 const key = ({ name }: Tenant) => name;
-const texts = ({ name }: Tenant) => [name];
-const isFixed = ({ name }: Tenant) => [SYSTEM, 'default'].includes(name);
+const searchTexts = ({ name }: Tenant) => [name];
+const isBuiltIn = ({ name }: Tenant) => [SYSTEM_TENANT, 'default'].includes(name);
 
-/** Whose streams there are. */
+/** Lists, creates and deletes tenants. */
 export function TenantsPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
-  const { all: mayManage } = useManages();
+  const { all: canManage } = useAccessManagement();
   const tenants = usePages(
     AccessService.method.listTenants,
-    ask,
+    makeRequest,
     ({ tenants: rows, nextPageToken }) => ({ rows, next: nextPageToken }),
     { all: true },
   );
@@ -37,17 +37,17 @@ export function TenantsPage() {
   return (
     <ManagedList
       title="Tenants"
-      thing="tenant"
+      itemName="tenant"
       verb="Delete"
-      mayManage={mayManage}
+      canManage={canManage}
       pages={tenants}
       columns={COLUMNS}
       rowKey={key}
-      texts={texts}
+      searchTexts={searchTexts}
       search={search}
       onChange={change}
-      none="You do not have access to any tenant."
-      isFixed={isFixed}
+      emptyText="You do not have access to any tenant."
+      isBuiltIn={isBuiltIn}
       onCreate={(_, close) => <CreateDialog onClose={close} />}
       onDelete={(name, close) => <DeleteDialog name={name} onClose={close} />}
     />
@@ -68,7 +68,7 @@ const COLUMNS: Column<Tenant>[] = [
 ];
 
 function CreateDialog({ onClose }: { onClose: () => void }) {
-  const create = useAct(AccessService.method.createTenant);
+  const create = useRpcMutation(AccessService.method.createTenant);
   const [name, setName] = useState('');
   const isReady = name !== '' && nameError(name) === undefined;
   return (
@@ -77,7 +77,7 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
       verb="Create"
       command={isReady ? ['tenant', 'create', name] : undefined}
       isReady={isReady}
-      act={create}
+      mutation={create}
       onRun={() => create.run({ name }, onClose)}
       onClose={onClose}
     >
@@ -85,7 +85,7 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
         label="Name"
         hint="A tenant is a namespace: stream names need to be unique only within it."
         error={nameError(name)}
-        isFirst
+        hasInitialFocus
         isRequired
         value={name}
         onChange={setName}
@@ -95,14 +95,14 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 }
 
 function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useAct(AccessService.method.deleteTenant);
+  const remove = useRpcMutation(AccessService.method.deleteTenant);
   return (
     <ActionDialog
       title={`Delete tenant ${name}`}
       verb="Delete permanently"
       command={['tenant', 'delete', name]}
       confirm={name}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ name }, onClose)}
       onClose={onClose}
     >

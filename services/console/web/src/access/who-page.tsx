@@ -1,34 +1,36 @@
 import { getRouteApi } from '@tanstack/react-router';
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { AccessService } from '../gen/meridian/v1/access_pb';
-import { Facts } from '../ui/facts';
-import { OldNote } from '../ui/old-note';
+import { DescriptionList } from '../ui/facts';
+import { StaleDataNotice } from '../ui/old-note';
 import { Page, Panel } from '../ui/page';
 import { Time } from '../ui/time';
-import { AccessFrame, NobodyAsks } from './access-frame';
-import { Ask } from './ask';
+import { AccessFrame, AuthDisabledPanel } from './access-frame';
+import { PermissionCheck } from './ask';
 
 const route = getRouteApi('/access');
 
-/** Whom the cluster takes the caller for, and what was granted. */
-export function WhoPage() {
-  const asked = route.useSearch();
+/** Shows the caller's identity and grants. */
+export function IdentityPage() {
+  const requested = route.useSearch();
   const navigate = route.useNavigate();
-  const who = useRead(AccessService.method.whoAmI, {}, { every: 60_000 });
+  const who = useRpcQuery(AccessService.method.whoAmI, {}, { refetchIntervalMs: 60_000 });
   const { data } = who;
   if (data === undefined) {
     return (
-      <Page title="Access">{who.isLoading ? <p role="status">Loading…</p> : <OldNote reading={who} />}</Page>
+      <Page title="Access">
+        {who.isLoading ? <p role="status">Loading…</p> : <StaleDataNotice query={who} />}
+      </Page>
     );
   }
   const key = data.apiKeyExpiresAtMs;
   return (
     <AccessFrame isHome>
-      <OldNote reading={who} />
-      {data.principal === '' && <NobodyAsks />}
+      <StaleDataNotice query={who} />
+      {data.principal === '' && <AuthDisabledPanel />}
       {data.principal !== '' && (
         <Panel title="Your identity">
-          <Facts
+          <DescriptionList
             rows={[
               ['Principal', <strong key="name">{data.principal}</strong>],
               ['API key', data.apiKeyId === '' ? undefined : <code key="key">{data.apiKeyId}</code>],
@@ -37,13 +39,13 @@ export function WhoPage() {
                 data.apiKeyId === '' ? undefined : key === 0n ? (
                   'never'
                 ) : (
-                  <Time key="expires" at={key} both />
+                  <Time key="expires" at={key} showUtc />
                 ),
               ],
               [
                 'Certificate expires',
                 data.certificateExpiresAtMs === 0n ? undefined : (
-                  <Time key="certificate" at={data.certificateExpiresAtMs} both />
+                  <Time key="certificate" at={data.certificateExpiresAtMs} showUtc />
                 ),
               ],
               ['Default tenant', data.tenant === '' ? undefined : data.tenant],
@@ -69,9 +71,9 @@ export function WhoPage() {
         </Panel>
       )}
       {data.principal !== '' && (
-        <Ask
-          asked={asked}
-          onAsk={(to) => void navigate({ search: (before) => ({ ...before, ...to }), replace: true })}
+        <PermissionCheck
+          requested={requested}
+          onQueryChange={(to) => void navigate({ search: (before) => ({ ...before, ...to }), replace: true })}
         />
       )}
     </AccessFrame>

@@ -1,4 +1,4 @@
-// What the console talks to. Pages take it from here, so that tests can give their own.
+// The React context for the API transport and sessions, so that tests can supply their own.
 
 import type { DescService } from '@bufbuild/protobuf';
 import { type Client, createClient, type Transport } from '@connectrpc/connect';
@@ -6,9 +6,9 @@ import { createContext, use, useMemo } from 'react';
 import type { Sessions } from './sessions';
 
 export interface Backend {
-  /** Calls of the public services. */
+  /** The transport for RPCs to the public services. */
   transport: Transport;
-  /** Who is logged in. */
+  /** Login, logout and the current session. */
   sessions: Sessions;
 }
 
@@ -22,7 +22,7 @@ export function useBackend(): Backend {
   return backend;
 }
 
-/** A client of one service, for streams of answers; `useRead` and `useAct` are there for single ones. */
+/** Returns a client for streaming RPCs. For unary RPCs, use `useRpcQuery` or `useRpcMutation`. */
 export function useClient<Service extends DescService>(service: Service): Client<Service> {
   const { transport } = useBackend();
   return useMemo(() => createClient(service, transport), [service, transport]);

@@ -1,4 +1,4 @@
-// Single calls: what is read again and again, and what is done once.
+// Hooks for unary RPCs: polled queries and mutations.
 
 import type { DescMethodUnary } from '@bufbuild/protobuf';
 import {
@@ -19,13 +19,13 @@ import {
 } from '@tanstack/react-query';
 import { useBackend } from './backend';
 import { useSession } from './session';
-import { explain, isFinal, needsLogin, type Trouble } from './trouble';
+import { type ApiError, isPermanentError, needsLogin, toApiError } from './trouble';
 
-/** The metadata that names the node that is to answer. */
-export const NODE = 'meridian-node';
+/** The request header that routes a call to a specific node. */
+export const NODE_HEADER = 'meridian-node';
 
 export interface CallOptions {
-  /** The node that is to answer, of whichever region; absent: the one that served the page. */
+  /** The target node, in any region. Defaults to the node that served the page. */
   node?: number | undefined;
   timeoutMs?: number | undefined;
   signal?: AbortSignal | undefined;
@@ -37,115 +37,118 @@ export async function call<I extends DescMessage, O extends DescMessage>(
   input: MessageInitShape<I>,
   { node, timeoutMs = 10_000, signal }: CallOptions = {},
 ): Promise<MessageShape<O>> {
-  const header = node === undefined ? undefined : { [NODE]: String(node) };
-  const answer = await transport.unary(method, signal, timeoutMs, header, input);
-  return answer.message;
+  const header = node === undefined ? undefined : { [NODE_HEADER]: String(node) };
+  const response = await transport.unary(method, signal, timeoutMs, header, input);
+  return response.message;
 }
 
-/** What was read last. */
-export interface Reading<T> {
-  /** The last answer. It stays while later calls fail: `trouble` says so, and `at` how old it is. */
+/** The latest state of a query. */
+export interface QueryResult<T> {
+  /** The last successful response. It is kept while later calls fail; see `apiError` and `at`. */
   data: T | undefined;
-  /** When it came, by this machine's clock; 0: never. */
+  /** The time at which `data` arrived, by the browser's clock, or 0 if it never did. */
   at: number;
-  /** Why the last call failed. */
-  trouble: Trouble | undefined;
-  /** There is neither an answer nor an error yet. */
+  /** The error of the last call, if it failed. */
+  apiError: ApiError | undefined;
+  /** Whether neither a response nor an error has arrived yet. */
   isLoading: boolean;
-  again: () => void;
+  refetch: () => void;
 }
 
-export interface ReadOptions extends Omit<CallOptions, 'signal'> {
-  /** Read it again after so many milliseconds. */
-  every?: number | undefined;
-  /** False: do not ask, as long as something is missing. */
+export interface RpcQueryOptions extends Omit<CallOptions, 'signal'> {
+  refetchIntervalMs?: number | undefined;
+  /** Set to false to suspend the query, for example while an input is missing. */
   enabled?: boolean | undefined;
 }
 
-/** Reads something, and again when something was changed. */
-export function useRead<I extends DescMessage, O extends DescMessage>(
+/** Queries an RPC, and refetches after every mutation. */
+export function useRpcQuery<I extends DescMessage, O extends DescMessage>(
   method: DescMethodUnary<I, O>,
   input: MessageInitShape<I>,
-  options: ReadOptions = {},
-): Reading<MessageShape<O>> {
+  options: RpcQueryOptions = {},
+): QueryResult<MessageShape<O>> {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
-  return reading(useQuery(question(transport, method, input, mayAsk, options)));
+  const { isAuthenticated } = useSession();
+  return toQueryResult(useQuery(buildQueryOptions(transport, method, input, isAuthenticated, options)));
 }
 
-/** The same of several nodes, in the order of `nodes`. */
-export function useReadEach<I extends DescMessage, O extends DescMessage>(
+/** Sends the same query to several nodes. Results are in the order of `nodes`. */
+export function useNodeQueries<I extends DescMessage, O extends DescMessage>(
   method: DescMethodUnary<I, O>,
   input: MessageInitShape<I>,
   nodes: readonly number[],
-  options: Omit<ReadOptions, 'node'> = {},
-): Reading<MessageShape<O>>[] {
+  options: Omit<RpcQueryOptions, 'node'> = {},
+): QueryResult<MessageShape<O>>[] {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
-  const queries = nodes.map((node) => question(transport, method, input, mayAsk, { ...options, node }));
+  const { isAuthenticated } = useSession();
+  const queries = nodes.map((node) =>
+    buildQueryOptions(transport, method, input, isAuthenticated, { ...options, node }),
+  );
   return useQueries({ queries }).map((query) =>
-    reading<MessageShape<O>>(query as UseQueryResult<MessageShape<O>>),
+    toQueryResult<MessageShape<O>>(query as UseQueryResult<MessageShape<O>>),
   );
 }
 
-function question<I extends DescMessage, O extends DescMessage>(
+function buildQueryOptions<I extends DescMessage, O extends DescMessage>(
   transport: Transport,
   method: DescMethodUnary<I, O>,
   input: MessageInitShape<I>,
-  mayAsk: boolean,
-  { node, every, enabled = true, timeoutMs }: ReadOptions,
+  isAuthenticated: boolean,
+  { node, refetchIntervalMs, enabled = true, timeoutMs }: RpcQueryOptions,
 ) {
-  const asked = toJsonString(method.input, create(method.input, input));
+  const requested = toJsonString(method.input, create(method.input, input));
   return queryOptions<MessageShape<O>>({
-    queryKey: [method.parent.typeName, method.name, asked, node ?? null],
+    queryKey: [method.parent.typeName, method.name, requested, node ?? null],
     queryFn: ({ signal }) => call(transport, method, input, { node, timeoutMs, signal }),
-    enabled: enabled && mayAsk,
-    refetchInterval: every === undefined ? false : ({ state }) => (isFinal(state.error) ? false : every),
+    enabled: enabled && isAuthenticated,
+    refetchInterval:
+      refetchIntervalMs === undefined
+        ? false
+        : ({ state }) => (isPermanentError(state.error) ? false : refetchIntervalMs),
   });
 }
 
-/** What a query has, in the console's words. */
-export function reading<T>(query: UseQueryResult<T>): Reading<T> {
+export function toQueryResult<T>(query: UseQueryResult<T>): QueryResult<T> {
   return {
     data: query.data,
     at: query.dataUpdatedAt,
-    trouble: query.error === null ? undefined : explain(query.error),
+    apiError: query.error === null ? undefined : toApiError(query.error),
     isLoading: query.isPending,
-    again: () => void query.refetch(),
+    refetch: () => void query.refetch(),
   };
 }
 
-/** Something that is done when somebody says so. */
-export interface Act<I, O> {
-  /** `done` is called with the answer, once it succeeded and as long as the page is there. */
-  run: (input: I, done?: (answer: O) => void) => void;
+/** A mutating RPC and the state of its last call. */
+export interface RpcMutation<I, O> {
+  /** Sends the request. `onSuccess` receives the response if the component is still mounted. */
+  run: (input: I, onSuccess?: (response: O) => void) => void;
   isBusy: boolean;
-  /** Why it failed. */
-  trouble: Trouble | undefined;
-  /** Forgets that it failed. */
+  /** The error of the last call, if it failed. */
+  apiError: ApiError | undefined;
+  /** Clears the error. */
   reset: () => void;
 }
 
-/** Changes something. What is shown is read again after it. */
-export function useAct<I extends DescMessage, O extends DescMessage>(
+/** Prepares a mutating RPC. All queries are refetched after it completes. */
+export function useRpcMutation<I extends DescMessage, O extends DescMessage>(
   method: DescMethodUnary<I, O>,
   { node, timeoutMs = 30_000 }: Omit<CallOptions, 'signal'> = {},
-): Act<MessageInitShape<I>, MessageShape<O>> {
+): RpcMutation<MessageInitShape<I>, MessageShape<O>> {
   const { transport } = useBackend();
   const cache = useQueryClient();
   const mutation = useMutation<MessageShape<O>, Error, MessageInitShape<I>>({
     mutationFn: (input) => call(transport, method, input, { node, timeoutMs }),
     onSuccess: () => void cache.invalidateQueries(),
-    // What was refused was often asked for by an old view.
+    // A rejection often means that the page showed stale data.
     onError: (error) => {
       if (!needsLogin(error)) void cache.invalidateQueries();
     },
   });
   return {
-    run: (input, done) =>
-      mutation.mutate(input, done === undefined ? {} : { onSuccess: (answer) => done(answer) }),
+    run: (input, onSuccess) =>
+      mutation.mutate(input, onSuccess === undefined ? {} : { onSuccess: (response) => onSuccess(response) }),
     isBusy: mutation.isPending,
-    trouble: mutation.error === null ? undefined : explain(mutation.error),
+    apiError: mutation.error === null ? undefined : toApiError(mutation.error),
     reset: mutation.reset,
   };
 }

@@ -1,17 +1,17 @@
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
-import { useRead } from './calls';
+import { useRpcQuery } from './calls';
 import { useSession } from './session';
 
 /**
- * What a command says of the node to talk to: the one that served the page. Nothing where nodes ask who calls, or speak TLS: there it takes
- * a context, which knows the key and the CA as well.
+ * Returns the `--endpoint` arguments for the node that served the page. Returns none if the node uses
+ * authentication or TLS, because the CLI then needs a context with the key and the CA.
  */
-export function useEndpointWords(): string[] {
+export function useEndpointArgs(): string[] {
   const { session } = useSession();
-  const { data } = useRead(
+  const { data } = useRpcQuery(
     ClusterService.method.getTopology,
     {},
-    { every: 30_000, enabled: session?.login === 'none' },
+    { refetchIntervalMs: 30_000, enabled: session?.login === 'none' },
   );
   const endpoint = data?.nodes.find(({ id }) => id === data.node)?.endpoint;
   return session?.login === 'none' && endpoint?.startsWith('http://') ? ['--endpoint', endpoint] : [];

@@ -1,4 +1,4 @@
-// Lists that come in pages: the first at once, the rest as somebody scrolls.
+// A hook for paginated lists. It loads the first page immediately and the rest on demand.
 
 import {
   create,
@@ -13,82 +13,87 @@ import { useCallback, useEffect, useMemo } from 'react';
 import { useBackend } from './backend';
 import { call } from './calls';
 import { useSession } from './session';
-import { explain, isFinal, type Trouble } from './trouble';
+import { type ApiError, isPermanentError, toApiError } from './trouble';
 
 export interface Page<Row> {
   rows: readonly Row[];
-  /** Names the next page; empty: this is the last. */
+  /** The token of the next page, or empty on the last page. */
   next: string;
-  /** Of all pages; absent: the node does not say. */
+  /** The row count over all pages, if the node reports it. */
   total?: number | undefined;
 }
 
 export interface Pages<Row> {
-  /** The same array as long as nothing changes. */
+  /** The rows loaded so far. The array is referentially stable. */
   rows: readonly Row[];
-  /** Undefined: not known. */
+  /** The row count over all pages, if known. */
   total: number | undefined;
   hasMore: boolean;
-  /** Reads the next page, unless one is on its way. */
-  more: () => void;
-  /** What is shown is of the question before. */
-  isOld: boolean;
+  /** Loads the next page, unless a request is in flight. */
+  loadMore: () => void;
+  /** Whether the rows still belong to the previous query. */
+  isPlaceholder: boolean;
   isLoading: boolean;
   at: number;
-  trouble: Trouble | undefined;
+  apiError: ApiError | undefined;
 }
 
 interface PagesOptions {
   enabled?: boolean | undefined;
-  /** Read all pages, one after the other. */
+  /** Load all pages, one after another. */
   all?: boolean | undefined;
-  /** Read it again after so many milliseconds, as long as it is one page. */
-  every?: number | undefined;
+  /** The polling interval. Polling stops once more than one page is loaded. */
+  refetchIntervalMs?: number | undefined;
   timeoutMs?: number | undefined;
 }
 
-/** `ask` makes a page's question from its token, and `read` takes the answer apart. Neither may depend on anything but `ask`'s answer. */
+/**
+ * Loads a paginated list. Results are cached by the request that `makeRequest` returns, so neither callback
+ * may depend on anything else.
+ */
 export function usePages<I extends DescMessage, O extends DescMessage, Row>(
   method: DescMethodUnary<I, O>,
-  ask: (pageToken: string) => MessageInitShape<I>,
-  read: (answer: MessageShape<O>) => Page<Row>,
-  { enabled = true, all = false, every, timeoutMs }: PagesOptions = {},
+  makeRequest: (pageToken: string) => MessageInitShape<I>,
+  toPage: (response: MessageShape<O>) => Page<Row>,
+  { enabled = true, all = false, refetchIntervalMs, timeoutMs }: PagesOptions = {},
 ): Pages<Row> {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
+  const { isAuthenticated } = useSession();
   const query = useInfiniteQuery({
     queryKey: [
       method.parent.typeName,
       method.name,
       'pages',
-      toJsonString(method.input, create(method.input, ask(''))),
+      toJsonString(method.input, create(method.input, makeRequest(''))),
     ],
     queryFn: async ({ pageParam, signal }) =>
-      read(await call(transport, method, ask(pageParam), { signal, timeoutMs })),
+      toPage(await call(transport, method, makeRequest(pageParam), { signal, timeoutMs })),
     initialPageParam: '',
     getNextPageParam: ({ next }: Page<Row>) => (next === '' ? undefined : next),
     placeholderData: keepPreviousData,
-    enabled: enabled && mayAsk,
+    enabled: enabled && isAuthenticated,
     refetchInterval: ({ state }) =>
-      every === undefined || isFinal(state.error) || (state.data?.pages.length ?? 0) > 1 ? false : every,
+      refetchIntervalMs === undefined || isPermanentError(state.error) || (state.data?.pages.length ?? 0) > 1
+        ? false
+        : refetchIntervalMs,
   });
   const { data, hasNextPage, isFetching, isError, fetchNextPage } = query;
-  const more = useCallback(() => {
+  const loadMore = useCallback(() => {
     if (hasNextPage && !isFetching) void fetchNextPage();
   }, [hasNextPage, isFetching, fetchNextPage]);
   useEffect(() => {
-    if (all && !isError) more();
-  }, [all, isError, more]);
+    if (all && !isError) loadMore();
+  }, [all, isError, loadMore]);
   const rows = useMemo(() => data?.pages.flatMap((page) => page.rows) ?? [], [data]);
   return {
     rows,
     total: data?.pages.at(-1)?.total,
     hasMore: hasNextPage,
-    more,
-    isOld: query.isPlaceholderData,
-    // After a refusal there is no list, not an empty one.
+    loadMore,
+    isPlaceholder: query.isPlaceholderData,
+    // A rejected request must not look like an empty list.
     isLoading: data === undefined,
     at: query.dataUpdatedAt,
-    trouble: query.error === null ? undefined : explain(query.error),
+    apiError: query.error === null ? undefined : toApiError(query.error),
   };
 }

@@ -1,7 +1,7 @@
-// What the caller may do: the rest is not offered.
+// Hooks that check the caller's permissions, so that pages can hide forbidden actions.
 
 import { AccessService } from '../gen/meridian/v1/access_pb';
-import { useRead } from './calls';
+import { useRpcQuery } from './calls';
 
 export type Permission =
   | 'view'
@@ -13,13 +13,19 @@ export type Permission =
   | 'manage-billing'
   | 'audit';
 
-/** Whether the caller may do something on `cluster`, `TENANT/*` or `TENANT/STREAM`. Undefined until that is known. */
-export function useAllowed(permission: Permission, resource = 'cluster'): boolean | undefined {
-  const { data } = useRead(AccessService.method.checkAccess, { permission, resource }, { every: 60_000 });
+/**
+ * Whether the caller has a permission on `cluster`, `TENANT/*` or `TENANT/STREAM`. `undefined` while loading.
+ */
+export function usePermission(permission: Permission, resource = 'cluster'): boolean | undefined {
+  const { data } = useRpcQuery(
+    AccessService.method.checkAccess,
+    { permission, resource },
+    { refetchIntervalMs: 60_000 },
+  );
   return data?.allowed;
 }
 
-/** The same; false until it is known. */
-export function useMay(permission: Permission, resource?: string): boolean {
-  return useAllowed(permission, resource) ?? false;
+/** Like `usePermission`, but false while loading. */
+export function useHasPermission(permission: Permission, resource?: string): boolean {
+  return usePermission(permission, resource) ?? false;
 }

@@ -1,4 +1,4 @@
-// Who uses the console, as the node says.
+// A hook for the current login session.
 
 import { useQuery, useQueryClient } from '@tanstack/react-query';
 import { useBackend } from './backend';
@@ -7,13 +7,13 @@ import type { Session } from './sessions';
 export const SESSION_KEY = ['session'];
 
 export interface SessionState {
-  /** Absent: the node has not said yet. */
+  /** `undefined` until the node has responded. */
   session: Session | undefined;
-  /** Whether calls have a chance: nobody needs to log in first. */
-  mayAsk: boolean;
-  /** Why the node does not say. */
+  /** Whether calls can be made: the user is logged in, or no login is required. */
+  isAuthenticated: boolean;
+  /** The error that prevented loading the session. */
   error: Error | null;
-  /** Asks the node again. */
+  /** Reloads the session from the node. */
   refresh: () => Promise<void>;
 }
 
@@ -28,12 +28,12 @@ export function useSession(): SessionState {
   });
   return {
     session: data,
-    mayAsk: mayAsk(data),
+    isAuthenticated: isAuthenticated(data),
     error,
     refresh: () => cache.invalidateQueries({ queryKey: SESSION_KEY }),
   };
 }
 
-export function mayAsk(session: Session | undefined): boolean {
+export function isAuthenticated(session: Session | undefined): boolean {
   return session !== undefined && (session.login === 'none' || session.principal !== null);
 }

@@ -1,41 +1,41 @@
 import { expect, test } from 'vitest';
-import { mayAsk } from './session';
-import { LoginRefused, parseSession, sessionsOver } from './sessions';
+import { isAuthenticated } from './session';
+import { createSessions, LoginError, parseSession } from './sessions';
 
-const SAID = {
+const SESSION_BODY = {
   login: 'required',
   principal: null,
   expires_at_ms: null,
   environment: { name: 'production', colour: '#b3202a' },
 };
 
-test('a session is taken as the node says it, and nothing else as one', () => {
-  const session = parseSession(SAID);
+test('parses a session and rejects other responses', () => {
+  const session = parseSession(SESSION_BODY);
   expect(session).toEqual({
     login: 'required',
     principal: null,
     expiresAtMs: null,
     environment: { name: 'production', colour: '#b3202a' },
   });
-  expect(mayAsk(session)).toBe(false);
-  expect(mayAsk(parseSession({ ...SAID, principal: 'user:ada' }))).toBe(true);
-  expect(mayAsk(parseSession({ login: 'none' }))).toBe(true);
+  expect(isAuthenticated(session)).toBe(false);
+  expect(isAuthenticated(parseSession({ ...SESSION_BODY, principal: 'user:ada' }))).toBe(true);
+  expect(isAuthenticated(parseSession({ login: 'none' }))).toBe(true);
   expect(
-    parseSession({ ...SAID, environment: { name: 'x', colour: 'url(evil)' } }).environment?.colour,
+    parseSession({ ...SESSION_BODY, environment: { name: 'x', colour: 'url(evil)' } }).environment?.colour,
   ).toMatch(/^#/);
   for (const bad of [null, 'required', {}, { login: 'maybe' }]) expect(() => parseSession(bad)).toThrow();
 });
 
-test('a key goes to the node once, and its refusal is told', async () => {
-  const asked: [string, RequestInit | undefined][] = [];
-  const sessions = sessionsOver(async (path, init) => {
-    asked.push([path, init]);
+test('sends the API key once and reports a rejected login', async () => {
+  const requested: [string, RequestInit | undefined][] = [];
+  const sessions = createSessions(async (path, init) => {
+    requested.push([path, init]);
     return init?.body === '{"api_key":"mk_good"}'
       ? new Response(null, { status: 204 })
       : Response.json({ message: 'this key was revoked' }, { status: 401 });
   });
-  await sessions.begin('mk_good');
-  expect(asked[0]?.[0]).toBe('/session');
-  expect(asked[0]?.[1]?.method).toBe('POST');
-  await expect(sessions.begin('mk_bad')).rejects.toThrow(new LoginRefused('this key was revoked'));
+  await sessions.logIn('mk_good');
+  expect(requested[0]?.[0]).toBe('/session');
+  expect(requested[0]?.[1]?.method).toBe('POST');
+  await expect(sessions.logIn('mk_bad')).rejects.toThrow(new LoginError('this key was revoked'));
 });

@@ -1,12 +1,12 @@
-// The node that served the page.
+// The backend that talks to the node that served the page.
 
 import { createGrpcWebTransport } from '@connectrpc/connect-web';
 import type { Backend } from './backend';
-import { sessionsOver } from './sessions';
+import { createSessions } from './sessions';
 
-export function ofThisOrigin(): Backend {
+export function sameOriginBackend(): Backend {
   return {
     transport: createGrpcWebTransport({ baseUrl: window.location.origin }),
-    sessions: sessionsOver((path, init) => fetch(path, init)),
+    sessions: createSessions((path, init) => fetch(path, init)),
   };
 }

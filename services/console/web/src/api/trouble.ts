@@ -1,62 +1,62 @@
-// Why a call failed, and what to do about it, for people.
+// Converts failed calls into errors for display, with a suggested remedy.
 
 import { REMEDIES } from 'virtual:reasons';
 import { Code, ConnectError } from '@connectrpc/connect';
 import { ErrorInfoSchema } from '../gen/google/rpc/error_details_pb';
 
-export interface Trouble {
-  /** Stable, as the manual lists it: PERMISSION_DENIED, … */
+export interface ApiError {
+  /** The stable error reason listed in the manual, such as PERMISSION_DENIED. */
   reason: string;
   message: string;
-  /** What to do; empty: nobody knows. */
+  /** The suggested fix, or empty if there is none. */
   remedy: string;
-  /** By which the audit stream finds it. */
+  /** Identifies the request in the audit stream. */
   requestId: string | undefined;
-  /** The same may succeed later. */
-  isPassing: boolean;
-  /** The session has ended: the shell asks for a key. */
-  isLogin?: boolean;
+  /** Whether the same request may succeed later. */
+  isRetryable: boolean;
+  /** Whether the session has ended, in which case the shell shows the login dialog. */
+  isSessionExpired?: boolean;
 }
 
-const PASSING = new Set([Code.Unavailable, Code.ResourceExhausted, Code.DeadlineExceeded]);
+const RETRYABLE_CODES = new Set([Code.Unavailable, Code.ResourceExhausted, Code.DeadlineExceeded]);
 
-export function explain(error: unknown): Trouble {
-  const failed = ConnectError.from(error);
-  const info = failed.findDetails(ErrorInfoSchema)[0];
+export function toApiError(error: unknown): ApiError {
+  const connectError = ConnectError.from(error);
+  const info = connectError.findDetails(ErrorInfoSchema)[0];
   if (info !== undefined) {
     return {
       reason: info.reason,
-      message: failed.rawMessage,
+      message: connectError.rawMessage,
       remedy: REMEDIES[info.reason] ?? '',
       requestId: info.metadata.request_id,
-      isPassing: PASSING.has(failed.code),
-      isLogin: needsLogin(failed),
+      isRetryable: RETRYABLE_CODES.has(connectError.code),
+      isSessionExpired: needsLogin(connectError),
     };
   }
-  if (isSilent(failed)) {
+  if (isUnreachable(connectError)) {
     return {
       reason: 'NO_ANSWER',
       message: 'This node is unreachable.',
       remedy: 'Start the node, or open the console on another node.',
       requestId: undefined,
-      isPassing: true,
+      isRetryable: true,
     };
   }
-  if (failed.code === Code.Unimplemented) {
+  if (connectError.code === Code.Unimplemented) {
     return {
       reason: 'UNIMPLEMENTED',
       message: "This node's version does not support this request.",
       remedy: 'Upgrade the node, or open the console on a newer node.',
       requestId: undefined,
-      isPassing: false,
+      isRetryable: false,
     };
   }
   return {
-    reason: nameOf(failed.code),
-    message: failed.rawMessage,
-    remedy: REMEDIES[nameOf(failed.code)] ?? '',
+    reason: codeName(connectError.code),
+    message: connectError.rawMessage,
+    remedy: REMEDIES[codeName(connectError.code)] ?? '',
     requestId: undefined,
-    isPassing: PASSING.has(failed.code),
+    isRetryable: RETRYABLE_CODES.has(connectError.code),
   };
 }
 
@@ -65,8 +65,8 @@ export function needsLogin(error: unknown): boolean {
   return error instanceof ConnectError && error.code === Code.Unauthenticated;
 }
 
-/** Whether asking again changes nothing: it would only fill the audit stream. */
-export function isFinal(error: unknown): boolean {
+/** Whether a retry would fail again and only add noise to the audit stream. */
+export function isPermanentError(error: unknown): boolean {
   return (
     error instanceof ConnectError &&
     [Code.Unauthenticated, Code.PermissionDenied, Code.Unimplemented, Code.InvalidArgument].includes(
@@ -75,12 +75,12 @@ export function isFinal(error: unknown): boolean {
   );
 }
 
-/** Browsers say of a node that is down only that fetching failed. */
-function isSilent(error: ConnectError): boolean {
+/** Browsers report an unreachable node only as a failed fetch, with a `TypeError`. */
+function isUnreachable(error: ConnectError): boolean {
   return error.cause instanceof TypeError || error.code === Code.DeadlineExceeded;
 }
 
 /** `PermissionDenied` → `PERMISSION_DENIED`. */
-function nameOf(code: Code): string {
+function codeName(code: Code): string {
   return Code[code].replace(/(?<=[a-z])(?=[A-Z])/g, '_').toUpperCase();
 }

@@ -1,4 +1,4 @@
-// Keeps what calls answered, for as long as somebody looks.
+// Provides the query cache, which holds responses while a component uses them.
 
 import { MutationCache, QueryCache, QueryClient, QueryClientProvider } from '@tanstack/react-query';
 import { type ReactNode, useState } from 'react';
@@ -11,7 +11,7 @@ export function CacheProvider({ children }: { children: ReactNode }) {
 }
 
 export function newCache(): QueryClient {
-  // The session has ended: the shell asks for a key once /session says so too.
+  // Reload the session: the shell shows the login dialog once /session confirms that it has ended.
   const onError = (error: Error) => {
     if (needsLogin(error)) void cache.invalidateQueries({ queryKey: SESSION_KEY });
   };
@@ -19,7 +19,7 @@ export function newCache(): QueryClient {
     queryCache: new QueryCache({ onError }),
     mutationCache: new MutationCache({ onError }),
     defaultOptions: {
-      // A node on this machine is reached without a network, and messages of protobuf are no plain objects.
+      // A local node is reachable while the browser is offline, and protobuf messages are not plain objects.
       queries: { retry: false, networkMode: 'always', structuralSharing: false, refetchOnWindowFocus: false },
       mutations: { retry: false, networkMode: 'always' },
     },

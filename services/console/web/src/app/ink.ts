@@ -1,9 +1,9 @@
-// Text on a colour that somebody chose: black or white, whichever is read better.
+// Chooses a readable text colour for a configured background colour.
 
-/** Black or white, for text on `#rrggbb`. */
-export function inkOn(colour: string): '#000000' | '#ffffff' {
+/** Returns black or white, whichever has more contrast on `#rrggbb`. */
+export function textColourOn(colour: string): '#000000' | '#ffffff' {
   const light = luminance(colour);
-  // The contrast to white and to black, as WCAG 2 has it.
+  // Compare the WCAG 2 contrast ratios of white and black.
   return 1.05 / (light + 0.05) >= (light + 0.05) / 0.05 ? '#ffffff' : '#000000';
 }
 

@@ -1,21 +1,21 @@
 import { expect, test } from 'vitest';
-import { inkOn } from './ink';
-import { actionOf } from './keys';
+import { textColourOn } from './ink';
+import { shortcutAction } from './keys';
 
-test('keys lead to pages', () => {
-  expect([actionOf('', '/'), actionOf('', '?'), actionOf('g', 'w'), actionOf('', 'w')]).toEqual([
-    'search',
-    'help',
-    '/',
-    undefined,
-  ]);
+test('maps key sequences to pages', () => {
+  expect([
+    shortcutAction('', '/'),
+    shortcutAction('', '?'),
+    shortcutAction('g', 'w'),
+    shortcutAction('', 'w'),
+  ]).toEqual(['search', 'help', '/', undefined]);
 });
 
-test('the name of an environment can be read on its colour', () => {
-  expect([inkOn('#b3202a'), inkOn('#ffd400'), inkOn('#000000'), inkOn('#ffffff')]).toEqual([
-    '#ffffff',
-    '#000000',
-    '#ffffff',
-    '#000000',
-  ]);
+test('picks a readable text colour for the environment banner', () => {
+  expect([
+    textColourOn('#b3202a'),
+    textColourOn('#ffd400'),
+    textColourOn('#000000'),
+    textColourOn('#ffffff'),
+  ]).toEqual(['#ffffff', '#000000', '#ffffff', '#000000']);
 });

@@ -1,12 +1,13 @@
-// Logging in with an API key. The node keeps it in a cookie that no script reads; this page forgets it at once.
+// The login page and dialog. The node stores the API key in a cookie that scripts cannot read, and the page
+// discards it immediately.
 
 import { type FormEvent, useState } from 'react';
 import { useBackend } from '../api/backend';
 import { useSession } from '../api/session';
-import { type Environment, LoginRefused } from '../api/sessions';
+import { type Environment, LoginError } from '../api/sessions';
 import { Dialog } from '../ui/dialog';
 import { Field } from '../ui/field';
-import { inkOn } from './ink';
+import { textColourOn } from './ink';
 
 export function LoginPage({ environment }: { environment: Environment | null }) {
   return (
@@ -14,7 +15,7 @@ export function LoginPage({ environment }: { environment: Environment | null }) 
       {environment !== null && (
         <p
           className="environment"
-          style={{ background: environment.colour, color: inkOn(environment.colour) }}
+          style={{ background: environment.colour, color: textColourOn(environment.colour) }}
         >
           {environment.name}
         </p>
@@ -25,7 +26,7 @@ export function LoginPage({ environment }: { environment: Environment | null }) 
   );
 }
 
-/** Before a page whose session has ended. It goes away once somebody has logged in. */
+/** Covers the page when its session has ended, until the user logs in again. */
 export function LoginDialog() {
   return (
     <Dialog title="Your session has ended">
@@ -39,18 +40,18 @@ function LoginForm() {
   const { sessions } = useBackend();
   const { refresh } = useSession();
   const [key, setKey] = useState('');
-  const [refused, setRefused] = useState<string>();
+  const [loginError, setLoginError] = useState<string>();
   const [isBusy, setIsBusy] = useState(false);
   const login = async (event: FormEvent) => {
     event.preventDefault();
     setIsBusy(true);
-    setRefused(undefined);
+    setLoginError(undefined);
     try {
-      await sessions.begin(key.trim());
+      await sessions.logIn(key.trim());
       setKey('');
       await refresh();
     } catch (error) {
-      setRefused(error instanceof LoginRefused ? error.message : 'This node is unreachable. Try again.');
+      setLoginError(error instanceof LoginError ? error.message : 'This node is unreachable. Try again.');
     } finally {
       setIsBusy(false);
     }
@@ -60,7 +61,7 @@ function LoginForm() {
       <Field
         label="API key"
         hint="API keys start with mk_. The session ends if the key expires or is revoked."
-        error={refused}
+        error={loginError}
       >
         {(control) => (
           <input

@@ -1,7 +1,7 @@
 import { Link } from '@tanstack/react-router';
 import { Page } from '../ui/page';
 
-/** What an address shows that names no page. */
+/** The page for an unknown URL. */
 export function NotFound() {
   return (
     <Page title="Page not found">

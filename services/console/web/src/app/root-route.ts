@@ -1,4 +1,4 @@
-// The root of all pages: the shell around them.
+// The root route, which wraps every page in the shell.
 
 import { createRootRoute } from '@tanstack/react-router';
 import { NotFound } from './not-found';

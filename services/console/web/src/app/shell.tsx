@@ -1,23 +1,23 @@
-// What is around every page: where one is, who one is, and a login before it.
+// The application shell: navigation, the current user and the login gate.
 
 import { useQueryClient } from '@tanstack/react-query';
 import { Link, Outlet, useLocation } from '@tanstack/react-router';
 import { useEffect, useRef, useState } from 'react';
 import { flushSync } from 'react-dom';
 import { useBackend } from '../api/backend';
-import { useAllowed } from '../api/permissions';
+import { usePermission } from '../api/permissions';
 import { useSession } from '../api/session';
 import type { Session } from '../api/sessions';
-import { inkOn } from './ink';
+import { textColourOn } from './ink';
 import { LoginDialog, LoginPage } from './login';
 import { Shortcuts } from './shortcuts';
 import { ThemeSwitch } from './theme-switch';
 
 export function Shell() {
-  const { session, mayAsk, error } = useSession();
-  // Once pages were shown they stay, also when the session ends: what was typed into a form is not lost.
+  const { session, isAuthenticated, error } = useSession();
+  // Pages stay mounted when the session ends, so that form input is not lost.
   const [isOpen, setIsOpen] = useState(false);
-  if (mayAsk && !isOpen) setIsOpen(true);
+  if (isAuthenticated && !isOpen) setIsOpen(true);
 
   if (session === undefined) {
     return (
@@ -34,20 +34,20 @@ export function Shell() {
       </a>
       <Header session={session} onLogout={() => setIsOpen(false)} />
       <Main />
-      {!mayAsk && <LoginDialog />}
+      {!isAuthenticated && <LoginDialog />}
       <Shortcuts />
     </>
   );
 }
 
-/** Takes the focus when another page is opened, so that the keyboard goes on from there. */
+/** The page content. It takes the focus after navigation, so that keyboard users continue from there. */
 function Main() {
   const main = useRef<HTMLElement>(null);
   const path = useLocation({ select: (location) => location.pathname });
-  const shown = useRef(path);
+  const previousPath = useRef(path);
   useEffect(() => {
-    if (shown.current === path) return;
-    shown.current = path;
+    if (previousPath.current === path) return;
+    previousPath.current = path;
     main.current?.focus({ preventScroll: true });
   }, [path]);
   return (
@@ -59,20 +59,20 @@ function Main() {
 
 function Header({ session, onLogout }: { session: Session; onLogout: () => void }) {
   const { environment } = session;
-  const isBarred = useAllowed('view') === false;
+  const isViewDenied = usePermission('view') === false;
   return (
     <header className="shell">
       {environment !== null && (
         <p
           className="environment"
-          style={{ background: environment.colour, color: inkOn(environment.colour) }}
+          style={{ background: environment.colour, color: textColourOn(environment.colour) }}
         >
           {environment.name}
         </p>
       )}
       <div className="shell-bar">
         <nav aria-label="Main navigation">
-          {!isBarred && (
+          {!isViewDenied && (
             <Link to="/" activeOptions={{ exact: true, includeSearch: false }}>
               Overview
             </Link>
@@ -80,43 +80,43 @@ function Header({ session, onLogout }: { session: Session; onLogout: () => void 
           <Link to="/streams">Streams</Link>
           <Link to="/billing">Billing</Link>
           <Link to="/access">Access</Link>
-          {!isBarred && <Link to="/node">This node</Link>}
+          {!isViewDenied && <Link to="/node">This node</Link>}
         </nav>
         <div className="shell-end">
           <ThemeSwitch />
-          {session.principal !== null && <Who principal={session.principal} onLogout={onLogout} />}
+          {session.principal !== null && <UserMenu principal={session.principal} onLogout={onLogout} />}
         </div>
       </div>
     </header>
   );
 }
 
-function Who({ principal, onLogout }: { principal: string; onLogout: () => void }) {
+function UserMenu({ principal, onLogout }: { principal: string; onLogout: () => void }) {
   const { sessions } = useBackend();
   const cache = useQueryClient();
-  const [isStuck, setIsStuck] = useState(false);
+  const [hasLogoutFailed, setHasLogoutFailed] = useState(false);
   const logout = async () => {
     try {
       await cache.cancelQueries();
       await sessions.end();
     } catch {
-      setIsStuck(true);
+      setHasLogoutFailed(true);
       return;
     }
-    // The pages go first: they would only ask, and be refused.
+    // Unmount the pages first, or they would refetch and be rejected.
     flushSync(onLogout);
-    // What the last one saw is not for the next.
+    // The next user must not see this user's cached data.
     await cache.resetQueries();
   };
   return (
     <>
-      <span className="who" title={principal}>
+      <span className="principal" title={principal}>
         {principal}
       </span>
       <button type="button" className="small" onClick={() => void logout()}>
-        {isStuck ? 'Retry logout' : 'Log out'}
+        {hasLogoutFailed ? 'Retry logout' : 'Log out'}
       </button>
-      {isStuck && (
+      {hasLogoutFailed && (
         <span role="alert" className="wrong">
           Logout failed because the node is unreachable. You are still logged in.
         </span>

@@ -1,53 +1,53 @@
-// Single keys that lead somewhere. They can be switched off: speech input and shaky hands press keys nobody meant.
+// Single-key shortcuts. They can be disabled, because speech input and tremors cause unintended key presses.
 
 import { useNavigate } from '@tanstack/react-router';
 import { useEffect, useState } from 'react';
 import { Dialog } from '../ui/dialog';
-import { actionOf, isTyping } from './keys';
+import { isTyping, shortcutAction } from './keys';
 
-const OFF = 'meridian.shortcuts.off';
+const DISABLED_STORAGE_KEY = 'meridian.shortcuts.off';
 
 export function Shortcuts() {
   const navigate = useNavigate();
   const [isShown, setIsShown] = useState(false);
-  const [isOff, setIsOff] = useState(() => localStorage.getItem(OFF) !== null);
+  const [isOff, setIsOff] = useState(() => localStorage.getItem(DISABLED_STORAGE_KEY) !== null);
 
   useEffect(() => {
-    let before = '';
-    const pressed = (event: KeyboardEvent) => {
+    let previousKey = '';
+    const onKeyDown = (event: KeyboardEvent) => {
       if (event.ctrlKey || event.altKey || event.metaKey || isTyping(event.target)) return;
       if (document.querySelector('dialog:modal') !== null) return;
-      const action = actionOf(before, event.key);
-      before = event.key;
-      // The list of shortcuts is where they are switched on again.
+      const action = shortcutAction(previousKey, event.key);
+      previousKey = event.key;
+      // The help shortcut always works, because its dialog is where shortcuts are re-enabled.
       if (action === undefined || (isOff && action !== 'help')) return;
       event.preventDefault();
       if (action === 'help') setIsShown(true);
       else if (action === 'search') search(() => navigate({ to: '/streams' }));
       else void navigate({ to: action });
     };
-    document.addEventListener('keydown', pressed);
-    return () => document.removeEventListener('keydown', pressed);
+    document.addEventListener('keydown', onKeyDown);
+    return () => document.removeEventListener('keydown', onKeyDown);
   }, [navigate, isOff]);
 
   if (!isShown) return null;
   const toggle = (isOn: boolean) => {
-    if (isOn) localStorage.removeItem(OFF);
-    else localStorage.setItem(OFF, '1');
+    if (isOn) localStorage.removeItem(DISABLED_STORAGE_KEY);
+    else localStorage.setItem(DISABLED_STORAGE_KEY, '1');
     setIsOff(!isOn);
   };
   return (
     <Dialog title="Keyboard shortcuts" onClose={() => setIsShown(false)}>
       <table className="keys">
         <tbody>
-          {ROWS.map(([keys, what]) => (
+          {SHORTCUTS.map(([keys, description]) => (
             <tr key={keys}>
               <td>
                 {keys.split(' ').map((key) => (
                   <kbd key={key}>{key}</kbd>
                 ))}
               </td>
-              <td>{what}</td>
+              <td>{description}</td>
             </tr>
           ))}
         </tbody>
@@ -60,7 +60,7 @@ export function Shortcuts() {
   );
 }
 
-const ROWS = [
+const SHORTCUTS = [
   ['/', 'Search'],
   ['g w', 'Overview'],
   ['g s', 'Streams'],
@@ -71,11 +71,11 @@ const ROWS = [
   ['Esc', 'Close a dialog'],
 ] as const;
 
-/** Goes to the page's search field; where it has none, to the streams'. */
+/** Focuses the page's search field, or opens the stream list if the page has none. */
 async function search(openStreams: () => Promise<void>): Promise<void> {
   if (focusSearch()) return;
   await openStreams();
-  // The page is there with the next frame or two.
+  // The new page takes a frame or two to render.
   for (let frame = 0; frame < 30 && !focusSearch(); frame += 1) {
     await new Promise(requestAnimationFrame);
   }

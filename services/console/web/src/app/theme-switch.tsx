@@ -1,5 +1,5 @@
-import { choice } from '../text/address';
-import { choose, useTheme } from './theme';
+import { enumParam } from '../text/address';
+import { setTheme, useTheme } from './theme';
 
 export function ThemeSwitch() {
   const theme = useTheme();
@@ -8,7 +8,7 @@ export function ThemeSwitch() {
       className="small"
       aria-label="Theme"
       value={theme}
-      onChange={(event) => choose(choice(event.target.value, ['light', 'dark']) ?? 'system')}
+      onChange={(event) => setTheme(enumParam(event.target.value, ['light', 'dark']) ?? 'system')}
     >
       <option value="system">System theme</option>
       <option value="light">Light theme</option>

@@ -1,4 +1,4 @@
-// Light or dark: as the system has it, unless somebody chose.
+// The colour theme, which follows the system unless the user selects one.
 
 import { useSyncExternalStore } from 'react';
 
@@ -8,7 +8,7 @@ const KEY = 'meridian.theme';
 const DARK = window.matchMedia('(prefers-color-scheme: dark)');
 const listeners = new Set<() => void>();
 
-let chosen: Theme = read();
+let selected: Theme = read();
 apply();
 
 function read(): Theme {
@@ -17,12 +17,12 @@ function read(): Theme {
 }
 
 function apply(): void {
-  if (chosen === 'system') delete document.documentElement.dataset.theme;
-  else document.documentElement.dataset.theme = chosen;
+  if (selected === 'system') delete document.documentElement.dataset.theme;
+  else document.documentElement.dataset.theme = selected;
 }
 
-export function choose(theme: Theme): void {
-  chosen = theme;
+export function setTheme(theme: Theme): void {
+  selected = theme;
   if (theme === 'system') localStorage.removeItem(KEY);
   else localStorage.setItem(KEY, theme);
   apply();
@@ -39,10 +39,13 @@ function subscribe(listener: () => void): () => void {
 }
 
 export function useTheme(): Theme {
-  return useSyncExternalStore(subscribe, () => chosen);
+  return useSyncExternalStore(subscribe, () => selected);
 }
 
-/** For what is painted by hand, as charts are. */
+/** Whether the dark theme is active, for charts and other content that CSS does not style. */
 export function useIsDark(): boolean {
-  return useSyncExternalStore(subscribe, () => chosen === 'dark' || (chosen === 'system' && DARK.matches));
+  return useSyncExternalStore(
+    subscribe,
+    () => selected === 'dark' || (selected === 'system' && DARK.matches),
+  );
 }

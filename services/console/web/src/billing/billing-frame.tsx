@@ -1,50 +1,55 @@
 import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
-import { Empty, Page } from '../ui/page';
-import { TroubleNote } from '../ui/trouble-note';
-import { type Sight, useOrganisations, useSight } from './reads';
+import { EmptyState, Page } from '../ui/page';
+import { ErrorAlert } from '../ui/trouble-note';
+import { type BillingAccess, useBillingAccess, useOrganisations } from './reads';
 
 const TABS = [
   ['/billing', 'Usage', undefined],
-  ['/billing/spend', 'Spend', 'owns'],
-  ['/billing/budgets', 'Budgets', 'owns'],
+  ['/billing/spend', 'Spend', 'ownsOrganisation'],
+  ['/billing/budgets', 'Budgets', 'ownsOrganisation'],
   ['/billing/quotas', 'Quotas', undefined],
-  ['/billing/invoices', 'Invoices', 'owns'],
-  ['/billing/organisations', 'Organisations', 'owns'],
-  ['/billing/cards', 'Rate cards', 'owns'],
-  ['/billing/reconciliation', 'Reconciliation', 'bills'],
+  ['/billing/invoices', 'Invoices', 'ownsOrganisation'],
+  ['/billing/organisations', 'Organisations', 'ownsOrganisation'],
+  ['/billing/cards', 'Rate cards', 'ownsOrganisation'],
+  ['/billing/reconciliation', 'Reconciliation', 'canManageBilling'],
 ] as const;
 
 interface BillingFrameProps {
   title?: string;
-  /** Whom the page is for. Absent: everybody. */
-  needs?: keyof Sight;
-  beside?: ReactNode;
+  /** The access that the page requires. If omitted, everyone can view it. */
+  needs?: keyof BillingAccess;
+  headerExtra?: ReactNode;
   children: ReactNode;
 }
 
-/** What is around each page of this room. What is in it asks nothing before the caller is known to see it. */
-export function BillingFrame({ title = 'Billing', needs, beside, children }: BillingFrameProps) {
-  const sight = useSight();
-  const { trouble } = useOrganisations();
-  const sees = needs === undefined || sight[needs];
+/**
+ * The heading and tabs shared by the Billing pages. Children are not mounted, and so send no requests, until
+ * access is confirmed.
+ */
+export function BillingFrame({ title = 'Billing', needs, headerExtra, children }: BillingFrameProps) {
+  const access = useBillingAccess();
+  const { apiError } = useOrganisations();
+  const canView = needs === undefined || access[needs];
   return (
-    <Page title={title} beside={sees && beside}>
+    <Page title={title} headerExtra={canView && headerExtra}>
       <nav className="tabs" aria-label="Billing pages">
-        {TABS.filter(([, , of]) => of === undefined || sight[of]).map(([to, text]) => (
-          <Link key={to} to={to} activeOptions={{ exact: to === '/billing', includeSearch: false }}>
-            {text}
-          </Link>
-        ))}
+        {TABS.filter(([, , requiredAccess]) => requiredAccess === undefined || access[requiredAccess]).map(
+          ([to, text]) => (
+            <Link key={to} to={to} activeOptions={{ exact: to === '/billing', includeSearch: false }}>
+              {text}
+            </Link>
+          ),
+        )}
       </nav>
-      {sees && children}
-      {sees === undefined &&
-        (trouble === undefined ? <p role="status">Loading…</p> : <TroubleNote trouble={trouble} />)}
-      {sees === false && (
-        <Empty>
-          This page is available only to {needs === 'owns' && 'organisation owners and '}principals with the
-          billing role on the cluster.
-        </Empty>
+      {canView && children}
+      {canView === undefined &&
+        (apiError === undefined ? <p role="status">Loading…</p> : <ErrorAlert apiError={apiError} />)}
+      {canView === false && (
+        <EmptyState>
+          This page is available only to {needs === 'ownsOrganisation' && 'organisation owners and '}
+          principals with the billing role on the cluster.
+        </EmptyState>
       )}
     </Page>
   );

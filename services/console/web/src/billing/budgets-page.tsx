@@ -1,82 +1,82 @@
 import { useState } from 'react';
 import { ListPanel } from '../access/list-panel';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
 import type { BudgetStanding } from '../gen/meridian/v1/billing_pb';
 import type { Budget } from '../gen/meridian/v1/terms_pb';
 import { labelsText, nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
-import { amountError, exact, money, perCent } from './decimal';
-import { labelsLine, labelWords, readLabels, readThresholds, THRESHOLDS } from './forms';
-import { Metered } from './metered';
-import { LinesField, NameChoice, Opens, RowButtons, Share } from './parts';
-import { BILLING, GROWING, useOrganisations } from './reads';
-import { useAddress } from './use-address';
+import { amountError, formatMoney, parseDecimal, percentage } from './decimal';
+import { DEFAULT_THRESHOLDS, labelArgs, labelsLine, parseEditedLabels, parseThresholds } from './forms';
+import { RequireMetering } from './metered';
+import { DialogButton, LinesField, NameSelect, PercentBar, RowButtons } from './parts';
+import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './reads';
+import { useBillingSearch } from './use-address';
 
 type Row = BudgetStanding & { budget: Budget };
 
 const key = ({ budget }: Row) => `${budget.organisation}/${budget.name}`;
-const texts = (row: Row) => [key(row), labelsLine(row.budget.labels)];
-const taken = ({ budget, spent }: Row) =>
-  spent === '' ? undefined : perCent(exact(spent), exact(budget.amount));
+const searchTexts = (row: Row) => [key(row), labelsLine(row.budget.labels)];
+const usedPercent = ({ budget, spent }: Row) =>
+  spent === '' ? undefined : percentage(parseDecimal(spent), parseDecimal(budget.amount));
 
-/** What organisations mean to spend this month. Who sees a budget may change it. */
+/** Lists this month's budgets. Anyone who can view a budget can edit it. */
 export function BudgetsPage() {
-  const isThereOne = useOrganisations().rows.length > 0;
+  const hasOrganisations = useOrganisations().rows.length > 0;
   return (
     <BillingFrame
-      needs="owns"
-      beside={
-        isThereOne && (
-          <Opens dialog="create" isPrimary>
+      needs="ownsOrganisation"
+      headerExtra={
+        hasOrganisations && (
+          <DialogButton dialog="create" isPrimary>
             Create budget…
-          </Opens>
+          </DialogButton>
         )
       }
     >
-      <Metered>{() => <Budgets isThereOne={isThereOne} />}</Metered>
+      <RequireMetering>{() => <Budgets isThereOne={hasOrganisations} />}</RequireMetering>
     </BillingFrame>
   );
 }
 
-function Budgets({ isThereOne }: { isThereOne: boolean }) {
+function Budgets({ isThereOne: hasOrganisations }: { isThereOne: boolean }) {
   const {
     search: { q, sort, do: dialog, row },
-    amend,
+    replaceSearch,
     close,
-  } = useAddress();
+  } = useBillingSearch();
   const budgets = usePages(
     BILLING.listBudgets,
     (pageToken) => ({ pageToken }),
     ({ budgets: all, nextPageToken }) => ({
-      rows: all.filter((one): one is Row => one.budget !== undefined),
+      rows: all.filter((entry): entry is Row => entry.budget !== undefined),
       next: nextPageToken,
     }),
-    { ...GROWING, all: true },
+    { ...USAGE_QUERY_OPTIONS, all: true },
   );
-  const named = budgets.rows.find((one) => key(one) === row)?.budget;
-  const none = isThereOne
+  const selectedRow = budgets.rows.find((entry) => key(entry) === row)?.budget;
+  const emptyText = hasOrganisations
     ? 'No budgets yet. A budget warns about spending but does not limit usage.'
     : 'Budgets belong to an organisation. Create an organisation first.';
   return (
     <>
       <ListPanel
         title="Budgets for this month"
-        thing="budget"
+        itemName="budget"
         pages={budgets}
         columns={COLUMNS}
         rowKey={key}
-        texts={texts}
+        searchTexts={searchTexts}
         search={{ q, sort }}
-        onSearch={amend}
-        none={none}
+        onSearch={replaceSearch}
+        emptyText={emptyText}
       />
       {dialog === 'create' && <BudgetDialog others={budgets.rows} onClose={close} />}
-      {dialog === 'change' && named && <BudgetDialog before={named} onClose={close} />}
+      {dialog === 'change' && selectedRow && <BudgetDialog before={selectedRow} onClose={close} />}
       {dialog === 'delete' && row !== undefined && <DeleteDialog row={row} onClose={close} />}
     </>
   );
@@ -93,46 +93,52 @@ const COLUMNS: Column<Row>[] = [
     id: 'amount',
     header: 'Amount',
     numeric: true,
-    sortBy: ({ budget }) => exact(budget.amount),
-    cell: ({ budget, currency }) => money(budget.amount, currency),
+    sortBy: ({ budget }) => parseDecimal(budget.amount),
+    cell: ({ budget, currency }) => formatMoney(budget.amount, currency),
   },
   {
     id: 'spent',
     header: 'Spent',
     numeric: true,
-    sortBy: ({ spent }) => exact(spent),
-    cell: ({ spent, currency }) => money(spent, currency),
+    sortBy: ({ spent }) => parseDecimal(spent),
+    cell: ({ spent, currency }) => formatMoney(spent, currency),
   },
   {
     id: 'taken',
     header: '% of budget',
-    sortBy: taken,
-    cell: (row) => <Share perCent={taken(row)} isBad={(taken(row) ?? 0n) >= 100n} />,
+    sortBy: usedPercent,
+    cell: (row) => <PercentBar percentage={usedPercent(row)} isBad={(usedPercent(row) ?? 0n) >= 100n} />,
   },
   {
     id: 'forecast',
     header: 'Forecast',
     numeric: true,
-    sortBy: ({ forecast }) => exact(forecast),
+    sortBy: ({ forecast }) => parseDecimal(forecast),
     cell: ({ spent, forecast, currency }) =>
-      spent !== '' && forecast === '' ? 'available after 1 day of metering' : money(forecast, currency),
+      spent !== '' && forecast === '' ? 'available after 1 day of metering' : formatMoney(forecast, currency),
   },
-  { id: 'state', header: 'Status', sortBy: ({ reached }) => reached, cell: (row) => <Standing row={row} /> },
+  {
+    id: 'state',
+    header: 'Status',
+    sortBy: ({ reached }) => reached,
+    cell: (row) => <StatusCell row={row} />,
+  },
   {
     id: 'actions',
     header: 'Actions',
     width: '10rem',
-    cell: (row) => <RowButtons thing="budget" row={key(row)} />,
+    cell: (row) => <RowButtons itemName="budget" row={key(row)} />,
   },
 ];
 
-function Standing({ row: { budget, spent, forecast, reached } }: { row: Row }) {
-  if (spent === '') return <State tone="unknown">no rate card</State>;
-  if (reached > 0) return <State tone={reached >= 100 ? 'bad' : 'busy'}>{reached}% reached</State>;
-  return exact(forecast) > exact(budget.amount) ? (
-    <State tone="busy">forecast to exceed</State>
+function StatusCell({ row: { budget, spent, forecast, reached } }: { row: Row }) {
+  if (spent === '') return <StatusBadge tone="unknown">no rate card</StatusBadge>;
+  if (reached > 0)
+    return <StatusBadge tone={reached >= 100 ? 'bad' : 'busy'}>{reached}% reached</StatusBadge>;
+  return parseDecimal(forecast) > parseDecimal(budget.amount) ? (
+    <StatusBadge tone="busy">forecast to exceed</StatusBadge>
   ) : (
-    <State tone="good">within budget</State>
+    <StatusBadge tone="good">within budget</StatusBadge>
   );
 }
 
@@ -145,19 +151,24 @@ function BudgetDialog({
   others?: readonly Row[];
   onClose: () => void;
 }) {
-  const put = useAct(BILLING.putBudget);
-  const organisations = useOrganisations().rows.map((one) => one.name);
-  const [chosen, setChosen] = useState(before?.organisation);
+  const put = useRpcMutation(BILLING.putBudget);
+  const organisations = useOrganisations().rows.map((entry) => entry.name);
+  const [selected, setSelected] = useState(before?.organisation);
   const [name, setName] = useState(before?.name ?? '');
   const [amount, setAmount] = useState(before?.amount ?? '');
   const [labelLines, setLabelLines] = useState(labelsText(before?.labels ?? {}));
-  const [warns, setWarns] = useState((before?.thresholds.length ? before.thresholds : THRESHOLDS).join(', '));
-  const organisation = chosen ?? organisations[0] ?? '';
-  const [labels, thresholds] = [readLabels(labelLines, before?.labels ?? {}), readThresholds(warns)];
-  const isTaken = !put.isBusy && others.some((one) => key(one) === `${organisation}/${name}`);
-  const misnamed = isTaken ? 'A budget with this name already exists. Edit it instead.' : nameError(name);
+  const [thresholdsText, setThresholdsText] = useState(
+    (before?.thresholds.length ? before.thresholds : DEFAULT_THRESHOLDS).join(', '),
+  );
+  const organisation = selected ?? organisations[0] ?? '';
+  const [labels, thresholds] = [
+    parseEditedLabels(labelLines, before?.labels ?? {}),
+    parseThresholds(thresholdsText),
+  ];
+  const isTaken = !put.isBusy && others.some((entry) => key(entry) === `${organisation}/${name}`);
+  const nameProblem = isTaken ? 'A budget with this name already exists. Edit it instead.' : nameError(name);
   const isFilled =
-    ![organisation, name, amount].includes('') && (misnamed ?? amountError(amount)) === undefined;
+    ![organisation, name, amount].includes('') && (nameProblem ?? amountError(amount)) === undefined;
   const budget =
     isFilled && typeof labels !== 'string' && typeof thresholds !== 'string'
       ? { organisation, name, amount, labels, thresholds }
@@ -176,18 +187,25 @@ function BudgetDialog({
           amount,
           '--thresholds',
           budget.thresholds.join(','),
-          ...labelWords(before?.labels ?? {}, budget.labels),
+          ...labelArgs(before?.labels ?? {}, budget.labels),
         ]
       }
       isReady={budget !== undefined}
-      act={put}
+      mutation={put}
       onRun={() => put.run({ budget }, onClose)}
       onClose={onClose}
     >
       {before === undefined && (
         <div className="fields">
-          <NameChoice label="Organisation" names={organisations} value={chosen} onChange={setChosen} />
-          <TextField label="Name" error={misnamed} isFirst isRequired value={name} onChange={setName} />
+          <NameSelect label="Organisation" names={organisations} value={selected} onChange={setSelected} />
+          <TextField
+            label="Name"
+            error={nameProblem}
+            hasInitialFocus
+            isRequired
+            value={name}
+            onChange={setName}
+          />
         </div>
       )}
       <div className="fields">
@@ -203,8 +221,8 @@ function BudgetDialog({
           label="Alert thresholds"
           hint="Percentages of the amount. Reaching a threshold does not limit usage."
           error={typeof thresholds === 'string' ? thresholds : undefined}
-          value={warns}
-          onChange={setWarns}
+          value={thresholdsText}
+          onChange={setThresholdsText}
         />
       </div>
       <LinesField
@@ -219,14 +237,14 @@ function BudgetDialog({
 }
 
 function DeleteDialog({ row, onClose }: { row: string; onClose: () => void }) {
-  const remove = useAct(BILLING.deleteBudget);
+  const remove = useRpcMutation(BILLING.deleteBudget);
   const [organisation = '', name = ''] = row.split('/');
   return (
     <ActionDialog
       title={`Delete budget ${row}`}
       verb="Delete"
       command={['budget', 'delete', organisation, name]}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ organisation, name }, onClose)}
       onClose={onClose}
     >

@@ -1,17 +1,17 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useAct, useRead } from '../api/calls';
+import { useRpcMutation, useRpcQuery } from '../api/calls';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import { Field } from '../ui/field';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { TextField } from '../ui/text-field';
-import { TroubleNote } from '../ui/trouble-note';
+import { ErrorAlert } from '../ui/trouble-note';
 import { LinesField } from './parts';
 import { BILLING } from './reads';
 
-const MOST_BYTES = 64 * 1024;
+const MAX_BYTES = 64 * 1024;
 const EXAMPLE = `currency = "EUR"
 
 [[period]]
@@ -23,34 +23,34 @@ unit = "GiB"
 price = 0.05
 `;
 
-/** Gives a rate card a text, typed or from a file. A node says what is wrong with it. */
+/** Creates or edits a rate card from typed or uploaded text. The node validates it. */
 export function CardDialog({ before, onClose }: { before?: RateCard; onClose: () => void }) {
-  const apply = useAct(BILLING.putRateCard);
-  const check = useAct(BILLING.putRateCard);
+  const apply = useRpcMutation(BILLING.putRateCard);
+  const check = useRpcMutation(BILLING.putRateCard);
   const navigate = useNavigate();
   const [name, setName] = useState(before?.name ?? '');
   const [text, setText] = useState(before?.text ?? EXAMPLE);
   const [fileError, setFileError] = useState<string>();
   const [checked, setChecked] = useState<string>();
   const isReady = name !== '' && nameError(name) === undefined && text.trim() !== '';
-  const known = useRead(BILLING.listRateCards, { name }, { enabled: isReady }).data?.rateCards[0];
-  const forget = () => {
+  const known = useRpcQuery(BILLING.listRateCards, { name }, { enabled: isReady }).data?.rateCards[0];
+  const clearResults = () => {
     apply.reset();
     check.reset();
     setChecked(undefined);
   };
   const write = (to: string) => {
-    forget();
+    clearResults();
     setFileError(undefined);
     setText(to);
   };
   const load = (file: File | undefined) => {
     if (file === undefined) return;
-    if (file.size > MOST_BYTES) setFileError('A rate card must be at most 64 KiB.');
+    if (file.size > MAX_BYTES) setFileError('A rate card must be at most 64 KiB.');
     else file.text().then(write, () => setFileError('Cannot read the file.'));
   };
-  const tryIt = () => {
-    forget();
+  const validate = () => {
+    clearResults();
     check.run({ name, text, dryRun: true }, ({ changed, rateCard }) =>
       setChecked(
         changed
@@ -60,11 +60,12 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
     );
   };
   const run = () => {
-    forget();
+    clearResults();
     apply.run({ name, text }, () => void navigate({ to: '/billing/cards/$name', params: { name } }));
   };
-  const line = /\bline (\d+): /.exec((apply.trouble ?? check.trouble)?.message ?? '')?.[1];
-  const wrong = line === undefined ? undefined : `Line ${line}: ${text.split('\n')[Number(line) - 1] ?? ''}`;
+  const line = /\bline (\d+): /.exec((apply.apiError ?? check.apiError)?.message ?? '')?.[1];
+  const lineError =
+    line === undefined ? undefined : `Line ${line}: ${text.split('\n')[Number(line) - 1] ?? ''}`;
   return (
     <ActionDialog
       title={before ? `Edit rate card ${name}` : 'Create rate card'}
@@ -72,7 +73,7 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
       wide
       command={isReady ? ['rate-card', 'apply', name, `${name}.toml`] : undefined}
       isReady={isReady}
-      act={apply}
+      mutation={apply}
       onRun={run}
       onClose={onClose}
     >
@@ -84,7 +85,7 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
             isRequired
             value={name}
             onChange={(to) => {
-              forget();
+              clearResults();
               setName(to);
             }}
           />
@@ -103,7 +104,7 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
       <LinesField
         label="Definition"
         hint="TOML format. Prices cannot change for months that are already invoiced: add a new period instead."
-        error={wrong}
+        error={lineError}
         rows={14}
         value={text}
         onChange={write}
@@ -114,12 +115,12 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
         </p>
       )}
       <div className="row">
-        <button type="button" disabled={!isReady} onClick={tryIt}>
+        <button type="button" disabled={!isReady} onClick={validate}>
           Validate
         </button>
-        <span role="status">{checked !== undefined && <State tone="good">{checked}</State>}</span>
+        <span role="status">{checked !== undefined && <StatusBadge tone="good">{checked}</StatusBadge>}</span>
       </div>
-      <TroubleNote trouble={check.trouble} />
+      <ErrorAlert apiError={check.apiError} />
     </ActionDialog>
   );
 }

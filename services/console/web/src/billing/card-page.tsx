@@ -1,112 +1,116 @@
 import { useNavigate, useParams } from '@tanstack/react-router';
-import { useAct, useRead } from '../api/calls';
-import { useMay } from '../api/permissions';
+import { useRpcMutation, useRpcQuery } from '../api/calls';
+import { useHasPermission } from '../api/permissions';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
-import { save } from '../streams/events/save';
+import { downloadFile } from '../streams/events/save';
 import { ActionDialog } from '../ui/action-dialog';
-import { Facts } from '../ui/facts';
-import { Empty, Panel } from '../ui/page';
+import { DescriptionList } from '../ui/facts';
+import { EmptyState, Panel } from '../ui/page';
 import { Time } from '../ui/time';
 import styles from './billing.module.css';
 import { BillingFrame } from './billing-frame';
 import { CardDialog } from './card-dialog';
-import { Loaded, NameChoice, Opens } from './parts';
-import { BILLING, GROWING, useOrganisations } from './reads';
-import { useAddress } from './use-address';
+import { DialogButton, Loaded, NameSelect } from './parts';
+import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './reads';
+import { useBillingSearch } from './use-address';
 
-/** So many are offered; the address takes any. */
-const VERSIONS = 1000;
+/** The most versions listed in the selector. The URL accepts any version. */
+const MAX_VERSIONS = 1000;
 
-/** A rate card, as it is or was. Owners come to earlier versions from their invoices: they see no others. */
+/**
+ * Shows one version of a rate card. Owners can reach only the earlier versions that their invoices link to.
+ */
 export function CardPage() {
   const { name } = useParams({ from: '/billing/cards/$name' });
-  const { search, go, close } = useAddress();
-  const bills = useMay('manage-billing');
-  const present = useRead(BILLING.listRateCards, { name }).data?.rateCards[0];
-  const asked = useRead(
+  const { search, pushSearch, close } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
+  const current = useRpcQuery(BILLING.listRateCards, { name }).data?.rateCards[0];
+  const requested = useRpcQuery(
     BILLING.listRateCards,
     { name, version: BigInt(search.version ?? 0) },
-    { timeoutMs: GROWING.timeoutMs },
+    { timeoutMs: USAGE_QUERY_OPTIONS.timeoutMs },
   );
-  const newest = Number(present?.version ?? 0);
-  const versions = Array.from({ length: Math.min(newest, bills ? VERSIONS : 1) }, (_, back) =>
+  const newest = Number(current?.version ?? 0);
+  const versions = Array.from({ length: Math.min(newest, canManageBilling ? MAX_VERSIONS : 1) }, (_, back) =>
     String(newest - back),
   );
   return (
     <BillingFrame
       title={`Rate card ${name}`}
-      needs="owns"
-      beside={
-        bills &&
-        present && (
+      needs="ownsOrganisation"
+      headerExtra={
+        canManageBilling &&
+        current && (
           <>
-            <Opens dialog="change">Edit…</Opens>
-            <Opens dialog="delete">Delete…</Opens>
+            <DialogButton dialog="change">Edit…</DialogButton>
+            <DialogButton dialog="delete">Delete…</DialogButton>
           </>
         )
       }
     >
-      {present && (
+      {current && (
         <div className="fields">
-          <NameChoice
+          <NameSelect
             label="Version"
             names={versions}
             value={search.version?.toString()}
-            onChange={(to) => go({ version: Number(to) })}
+            onChange={(to) => pushSearch({ version: Number(to) })}
           />
         </div>
       )}
-      <Loaded reading={asked}>
+      <Loaded query={requested}>
         {({ rateCards: [card] }) =>
           card ? (
-            <Shown card={card} isPresent={card.version === present?.version} />
+            <Details card={card} isPresent={card.version === current?.version} />
           ) : (
-            <Empty>
+            <EmptyState>
               This rate card or version does not exist, or you do not have access to it. Version history
               starts when metering is enabled.
-            </Empty>
+            </EmptyState>
           )
         }
       </Loaded>
-      {bills && present && search.do === 'change' && <CardDialog before={present} onClose={close} />}
-      {bills && search.do === 'delete' && <DeleteDialog name={name} onClose={close} />}
+      {canManageBilling && current && search.do === 'change' && (
+        <CardDialog before={current} onClose={close} />
+      )}
+      {canManageBilling && search.do === 'delete' && <DeleteDialog name={name} onClose={close} />}
     </BillingFrame>
   );
 }
 
-function Shown({
+function Details({
   card: { name, version, currency, changedAtMs, text },
-  isPresent,
+  isPresent: isCurrent,
 }: {
   card: RateCard;
   isPresent: boolean;
 }) {
   const users = useOrganisations()
     .rows.filter(({ rateCard }) => rateCard === name)
-    .map((one) => one.name);
+    .map((entry) => entry.name);
   return (
     <Panel
-      title={`Version ${version}${isPresent ? ' (current)' : ''}`}
-      beside={
-        <button type="button" onClick={() => save(`${name}.toml`, text)}>
+      title={`Version ${version}${isCurrent ? ' (current)' : ''}`}
+      headerExtra={
+        <button type="button" onClick={() => downloadFile(`${name}.toml`, text)}>
           Download
         </button>
       }
     >
-      <Facts
+      <DescriptionList
         rows={[
           ['Currency', currency],
           ['Applied', <Time key="at" at={changedAtMs} />],
-          ['Used by', isPresent && (users.join(', ') || 'no organisation')],
+          ['Used by', isCurrent && (users.join(', ') || 'no organisation')],
         ]}
       />
       <ol className={styles.card} aria-label="Rate card definition">
         {text
           .trimEnd()
           .split(/\r?\n/)
-          .map((line, at) => (
-            // biome-ignore lint/suspicious/noArrayIndexKey: a line is its place
-            <li key={at}>{line}</li>
+          .map((line, index) => (
+            // biome-ignore lint/suspicious/noArrayIndexKey: lines have no identity but their index
+            <li key={index}>{line}</li>
           ))}
       </ol>
     </Panel>
@@ -114,7 +118,7 @@ function Shown({
 }
 
 function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useAct(BILLING.deleteRateCard);
+  const remove = useRpcMutation(BILLING.deleteRateCard);
   const navigate = useNavigate();
   return (
     <ActionDialog
@@ -122,7 +126,7 @@ function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) 
       verb="Delete permanently"
       command={['rate-card', 'delete', name]}
       confirm={name}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ name }, () => void navigate({ to: '/billing/cards' }))}
       onClose={onClose}
     >

@@ -1,50 +1,50 @@
 import { Link } from '@tanstack/react-router';
 import { ListPanel } from '../access/list-panel';
-import { useMay } from '../api/permissions';
+import { useHasPermission } from '../api/permissions';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
 import type { Column } from '../ui/data-table';
 import { Time } from '../ui/time';
 import { BillingFrame } from './billing-frame';
 import { CardDialog } from './card-dialog';
-import { Opens } from './parts';
+import { DialogButton } from './parts';
 import { useCards } from './reads';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
 const key = ({ name }: RateCard) => name;
-const texts = ({ name, currency }: RateCard) => [name, currency];
+const searchTexts = ({ name, currency }: RateCard) => [name, currency];
 
-/** The prices that there are. */
+/** Lists the rate cards. */
 export function CardsPage() {
   const {
     search: { q, sort, do: dialog },
-    amend,
+    replaceSearch,
     close,
-  } = useAddress();
-  const bills = useMay('manage-billing');
+  } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
   const cards = useCards();
   return (
     <BillingFrame
-      needs="owns"
-      beside={
-        bills && (
-          <Opens dialog="create" isPrimary>
+      needs="ownsOrganisation"
+      headerExtra={
+        canManageBilling && (
+          <DialogButton dialog="create" isPrimary>
             Create rate card…
-          </Opens>
+          </DialogButton>
         )
       }
     >
       <ListPanel
         title="Rate cards"
-        thing="rate card"
+        itemName="rate card"
         pages={cards}
         columns={COLUMNS}
         rowKey={key}
-        texts={texts}
+        searchTexts={searchTexts}
         search={{ q, sort }}
-        onSearch={amend}
-        none="No rate cards yet. A rate card sets the prices for usage."
+        onSearch={replaceSearch}
+        emptyText="No rate cards yet. A rate card sets the prices for usage."
       />
-      {bills && dialog === 'create' && <CardDialog onClose={close} />}
+      {canManageBilling && dialog === 'create' && <CardDialog onClose={close} />}
     </BillingFrame>
   );
 }

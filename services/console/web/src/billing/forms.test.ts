@@ -1,8 +1,16 @@
 import { expect, test } from 'vitest';
-import { formOf, NO_TERMS, readTerms, readThresholds, type Terms, type TermsForm, termsWords } from './forms';
+import {
+  EMPTY_SETTINGS,
+  formOf,
+  type OrganisationForm,
+  type OrganisationSettings,
+  organisationArgs,
+  parseOrganisationForm,
+  parseThresholds,
+} from './forms';
 import { dimensionsOf, parseBilling } from './search';
 
-const ACME: Terms = {
+const ACME: OrganisationSettings = {
   displayName: 'Acme',
   rateCard: 'list',
   owners: ['user:ada@example.com'],
@@ -13,15 +21,16 @@ const ACME: Terms = {
   ],
 };
 
-const changed = (to: Partial<TermsForm>) => readTerms({ ...formOf(ACME), ...to }, ACME);
-const wordsOf = (to: Partial<TermsForm>) => termsWords(ACME, changed(to).terms ?? NO_TERMS).join(' ');
+const changed = (to: Partial<OrganisationForm>) => parseOrganisationForm({ ...formOf(ACME), ...to }, ACME);
+const wordsOf = (to: Partial<OrganisationForm>) =>
+  organisationArgs(ACME, changed(to).terms ?? EMPTY_SETTINGS).join(' ');
 
-test('what nobody touches stays to the byte', () => {
+test('preserves unedited fields exactly', () => {
   expect(changed({}).terms).toEqual(ACME);
   expect(wordsOf({ tenantLabels: 'lab:team=ml\nshop:team= web' })).toBe('--tenant-label lab:team=ml');
 });
 
-test('a change is the command that names it alone', () => {
+test('the command includes only the changed fields', () => {
   expect(
     wordsOf({ tenants: 'shop, till', owners: '', rateCard: '', displayName: '-A-', labels: 'a=1' }),
   ).toBe(
@@ -30,19 +39,19 @@ test('a change is the command that names it alone', () => {
   expect(wordsOf({ tenantLabels: 'shop:team= web' })).toBe('--remove-tenant-label lab:team');
 });
 
-test('each field says what is wrong with it', () => {
+test('reports an error for each invalid field', () => {
   const { terms, errors } = changed({ owners: 'ada', tenants: 'a/b', labels: 'x', tenantLabels: 'till:a=b' });
   expect(terms).toBeUndefined();
   expect(Object.keys(errors).sort()).toEqual(['labels', 'owners', 'tenantLabels', 'tenants']);
   expect(changed({ tenantLabels: 'team=web' }).errors.tenantLabels).toContain('TENANT:KEY=VALUE');
 });
 
-test('thresholds rise, each once', () => {
-  expect(readThresholds('100%, 50 80,80')).toEqual([50, 80, 100]);
-  for (const bad of ['', '0', '1.5', 'half']) expect(readThresholds(bad), bad).toBeTypeOf('string');
+test('sorts and deduplicates thresholds', () => {
+  expect(parseThresholds('100%, 50 80,80')).toEqual([50, 80, 100]);
+  for (const bad of ['', '0', '1.5', 'half']) expect(parseThresholds(bad), bad).toBeTypeOf('string');
 });
 
-test('what makes no sense in an address is left out', () => {
+test('ignores invalid URL parameters', () => {
   expect(
     parseBilling({ month: '2026-13', line: 2 ** 32, version: -1, meter: 'joy', do: 'drop', tenant: 7 }),
   ).toEqual({ tenant: '7' });

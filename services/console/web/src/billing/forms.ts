@@ -1,20 +1,20 @@
-// What is typed of budgets and organisations: how it is read, and the same as a command. Pure.
+// Parses the budget and organisation forms, and builds the equivalent CLI arguments.
 
 import { principalError } from '../access/roles';
 import { type Labels, labelsText, nameError, parseLabels } from '../streams/settings';
 
-/** `--label=-a=b` where a command would take the value for an option. */
+/** Uses the form `--label=-a=b` if the CLI would mistake the value for an option. */
 export function option(name: string, value: string): string[] {
   return value.startsWith('-') ? [`${name}=${value}`] : [name, value];
 }
 
-/** What nobody has touched stays as it is: a label that came another way may have what a line cannot hold. */
-export function readLabels(text: string, before: Labels): Labels | string {
+/** Returns unedited labels unchanged, because labels set through the API may not survive the line format. */
+export function parseEditedLabels(text: string, before: Labels): Labels | string {
   return text === labelsText(before) ? before : parseLabels(text);
 }
 
-/** The options that change labels; of a tenant, if one is named. */
-export function labelWords(before: Labels, after: Labels, tenant?: string): string[] {
+/** Returns the CLI arguments that change labels, or a tenant's labels if `tenant` is given. */
+export function labelArgs(before: Labels, after: Labels, tenant?: string): string[] {
   const [kind, of] = tenant === undefined ? ['label', ''] : ['tenant-label', `${tenant}:`];
   return [
     ...Object.entries(after).flatMap(([key, value]) =>
@@ -26,19 +26,19 @@ export function labelWords(before: Labels, after: Labels, tenant?: string): stri
   ];
 }
 
-/** Where a budget names none. */
-export const THRESHOLDS = [80, 100];
+/** Alert thresholds, in per cent, for a budget that sets none. */
+export const DEFAULT_THRESHOLDS = [80, 100];
 
-/** A text says what is wrong. */
-export function readThresholds(text: string): number[] | string {
-  const words = wordsOf(text.replaceAll('%', ''));
-  if (words.length === 0 || !words.every((word) => /^[1-9]\d{0,3}$/.test(word)))
+/** Returns the sorted percentages, or an error message. */
+export function parseThresholds(text: string): number[] | string {
+  const args = wordsOf(text.replaceAll('%', ''));
+  if (args.length === 0 || !args.every((word) => /^[1-9]\d{0,3}$/.test(word)))
     return 'Enter percentages such as 50, 80, 100.';
-  return [...new Set(words.map(Number))].sort((a, b) => a - b);
+  return [...new Set(args.map(Number))].sort((a, b) => a - b);
 }
 
-/** What people say of an organisation. */
-export interface Terms {
+/** The editable fields of an organisation. */
+export interface OrganisationSettings {
   displayName: string;
   rateCard: string;
   owners: string[];
@@ -46,11 +46,23 @@ export interface Terms {
   tenants: { name: string; labels: Labels }[];
 }
 
-export const NO_TERMS: Terms = { displayName: '', rateCard: '', owners: [], labels: {}, tenants: [] };
+export const EMPTY_SETTINGS: OrganisationSettings = {
+  displayName: '',
+  rateCard: '',
+  owners: [],
+  labels: {},
+  tenants: [],
+};
 
-export type TermsForm = Record<keyof Terms | 'tenantLabels', string>;
+export type OrganisationForm = Record<keyof OrganisationSettings | 'tenantLabels', string>;
 
-export function formOf({ displayName, rateCard, owners, labels, tenants }: Terms): TermsForm {
+export function formOf({
+  displayName,
+  rateCard,
+  owners,
+  labels,
+  tenants,
+}: OrganisationSettings): OrganisationForm {
   const lines = tenants.flatMap(({ name, labels: own }) =>
     Object.entries(own)
       .map(([key, value]) => `${name}:${key}=${value}`)
@@ -66,23 +78,26 @@ export function formOf({ displayName, rateCard, owners, labels, tenants }: Terms
   };
 }
 
-/** The terms, or what is wrong with each field. */
-export function readTerms(form: TermsForm, before: Terms): { terms?: Terms; errors: Partial<TermsForm> } {
-  const errors: Partial<TermsForm> = {};
+/** Returns the parsed settings, or an error for each invalid field. */
+export function parseOrganisationForm(
+  form: OrganisationForm,
+  before: OrganisationSettings,
+): { terms?: OrganisationSettings; errors: Partial<OrganisationForm> } {
+  const errors: Partial<OrganisationForm> = {};
   const [owners, names] = [wordsOf(form.owners), wordsOf(form.tenants)];
-  const stranger = owners.find(
+  const invalidOwner = owners.find(
     (owner) => !before.owners.includes(owner) && principalError(owner) !== undefined,
   );
-  if (stranger !== undefined) errors.owners = `“${stranger}”: ${principalError(stranger)}`;
-  const misnamed = names.find((name) => nameError(name) !== undefined);
-  if (misnamed !== undefined) errors.tenants = `“${misnamed}”: ${nameError(misnamed)}`;
-  const labels = readLabels(form.labels, before.labels);
+  if (invalidOwner !== undefined) errors.owners = `“${invalidOwner}”: ${principalError(invalidOwner)}`;
+  const nameProblem = names.find((name) => nameError(name) !== undefined);
+  if (nameProblem !== undefined) errors.tenants = `“${nameProblem}”: ${nameError(nameProblem)}`;
+  const labels = parseEditedLabels(form.labels, before.labels);
   if (typeof labels === 'string') errors.labels = labels;
-  const had = new Map(before.tenants.map(({ name, labels: own }) => [name, own]));
+  const previous = new Map(before.tenants.map(({ name, labels: own }) => [name, own]));
   const own =
     form.tenantLabels === formOf(before).tenantLabels
-      ? had
-      : readTenantLabels(form.tenantLabels, new Set(names), had);
+      ? previous
+      : parseTenantLabels(form.tenantLabels, new Set(names), previous);
   if (typeof own === 'string') errors.tenantLabels = own;
   if (typeof labels === 'string' || typeof own === 'string' || Object.keys(errors).length > 0)
     return { errors };
@@ -93,51 +108,52 @@ export function readTerms(form: TermsForm, before: Terms): { terms?: Terms; erro
   };
 }
 
-/** The labels of a tenant that leaves go with it. */
-function readTenantLabels(
+/** Accepts lines for a tenant that is being removed; its labels are dropped with it. */
+function parseTenantLabels(
   text: string,
   names: ReadonlySet<string>,
-  had: ReadonlyMap<string, Labels>,
+  previous: ReadonlyMap<string, Labels>,
 ): Map<string, Labels> | string {
   const lines = new Map<string, string[]>();
-  for (const line of text.split('\n').filter((one) => one.trim() !== '')) {
+  for (const line of text.split('\n').filter((entry) => entry.trim() !== '')) {
     const [, tenant, label] = /^\s*([\w.-]+):(.*)$/.exec(line) ?? [];
     if (tenant === undefined || label === undefined)
       return `Invalid tenant label “${line}”: expected TENANT:KEY=VALUE.`;
-    if (!names.has(tenant) && !had.has(tenant)) return `“${tenant}” is not a tenant of this organisation.`;
+    if (!names.has(tenant) && !previous.has(tenant))
+      return `“${tenant}” is not a tenant of this organisation.`;
     lines.set(tenant, [...(lines.get(tenant) ?? []), label]);
   }
   const all = new Map<string, Labels>();
   for (const [tenant, own] of lines) {
-    const labels = readLabels(own.join('\n'), had.get(tenant) ?? {});
+    const labels = parseEditedLabels(own.join('\n'), previous.get(tenant) ?? {});
     if (typeof labels === 'string') return `${tenant}: ${labels}`;
     all.set(tenant, labels);
   }
   return all;
 }
 
-/** The options that change one into the other. */
-export function termsWords(before: Terms, after: Terms): string[] {
-  const had = new Map(before.tenants.map(({ name, labels }) => [name, labels]));
+/** Returns the CLI arguments that change `before` into `after`. */
+export function organisationArgs(before: OrganisationSettings, after: OrganisationSettings): string[] {
+  const previous = new Map(before.tenants.map(({ name, labels }) => [name, labels]));
   const card = after.rateCard === '' ? ['--no-rate-card'] : ['--rate-card', after.rateCard];
   return [
     ...(after.displayName === before.displayName ? [] : option('--display-name', after.displayName)),
     ...(after.rateCard === before.rateCard ? [] : card),
-    ...memberWords(
+    ...memberArgs(
       'tenant',
-      [...had.keys()],
+      [...previous.keys()],
       after.tenants.map(({ name }) => name),
     ),
-    ...after.tenants.flatMap(({ name, labels }) => labelWords(had.get(name) ?? {}, labels, name)),
-    ...memberWords('owner', before.owners, after.owners),
-    ...labelWords(before.labels, after.labels),
+    ...after.tenants.flatMap(({ name, labels }) => labelArgs(previous.get(name) ?? {}, labels, name)),
+    ...memberArgs('owner', before.owners, after.owners),
+    ...labelArgs(before.labels, after.labels),
   ];
 }
 
-function memberWords(kind: string, before: readonly string[], after: readonly string[]): string[] {
-  const [had, has] = [new Set(before), new Set(after)];
+function memberArgs(kind: string, before: readonly string[], after: readonly string[]): string[] {
+  const [previous, has] = [new Set(before), new Set(after)];
   return [
-    ...after.flatMap((name) => (had.has(name) ? [] : [`--${kind}`, name])),
+    ...after.flatMap((name) => (previous.has(name) ? [] : [`--${kind}`, name])),
     ...before.flatMap((name) => (has.has(name) ? [] : [`--remove-${kind}`, name])),
   ];
 }
@@ -146,7 +162,7 @@ function wordsOf(text: string): string[] {
   return [...new Set(text.split(/[\s,]+/).filter((word) => word !== ''))];
 }
 
-/** On one line. */
+/** Formats labels on one line, separated by commas. */
 export function labelsLine(labels: Labels): string {
   return labelsText(labels).replaceAll('\n', ', ');
 }

@@ -1,66 +1,66 @@
-// What stands in the place of a page before metering has begun, and the way to begin.
+// Renders a billing page only if metering is enabled, and otherwise offers to enable it.
 
 import { type ReactNode, useState } from 'react';
-import { useAct } from '../api/calls';
-import { useMay } from '../api/permissions';
+import { useRpcMutation } from '../api/calls';
+import { useHasPermission } from '../api/permissions';
 import type { RegionWatermark } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
-import { timeOf } from '../streams/retention';
+import { parseDuration } from '../streams/retention';
 import { ActionDialog } from '../ui/action-dialog';
 import { Panel } from '../ui/page';
 import { TextField } from '../ui/text-field';
-import { Loaded, Opens } from './parts';
+import { DialogButton, Loaded } from './parts';
 import { BILLING, useMetering } from './reads';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
-interface MeteredProps {
+interface RequireMeteringProps {
   children: (metering: Metering, regions: readonly RegionWatermark[]) => ReactNode;
 }
 
-export function Metered({ children }: MeteredProps) {
+export function RequireMetering({ children }: RequireMeteringProps) {
   return (
-    <Loaded reading={useMetering()}>
+    <Loaded query={useMetering()}>
       {({ metering, regions }) => (metering === undefined ? <NotMetered /> : children(metering, regions))}
     </Loaded>
   );
 }
 
 function NotMetered() {
-  const { search, close } = useAddress();
-  const bills = useMay('manage-billing');
+  const { search, close } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
   return (
     <Panel title="Metering is not enabled">
       <p>
         With metering enabled, these pages show how much each tenant publishes, consumes, mirrors and stores.
         Add a rate card and an organisation to see costs and create invoices.
       </p>
-      {bills ? (
+      {canManageBilling ? (
         <p>
-          <Opens dialog="start" isPrimary>
+          <DialogButton dialog="start" isPrimary>
             Enable metering…
-          </Opens>
+          </DialogButton>
         </p>
       ) : (
         <p>Enabling metering requires the billing role.</p>
       )}
-      {bills && search.do === 'start' && <StartDialog onClose={close} />}
+      {canManageBilling && search.do === 'start' && <StartDialog onClose={close} />}
     </Panel>
   );
 }
 
 function StartDialog({ onClose }: { onClose: () => void }) {
-  const start = useAct(BILLING.startMetering);
-  const [typed, setTyped] = useState('1h');
-  const windowMs = timeOf(typed) ?? 0n;
+  const start = useRpcMutation(BILLING.startMetering);
+  const [inputText, setInputText] = useState('1h');
+  const windowMs = parseDuration(inputText) ?? 0n;
   const isReady = windowMs > 0n && windowMs % 1000n === 0n && 3_600_000n % windowMs === 0n;
   return (
     <ActionDialog
       title="Enable metering"
       verb="Enable"
-      command={isReady ? ['billing', 'start', '--window', typed.trim()] : undefined}
+      command={isReady ? ['billing', 'start', '--window', inputText.trim()] : undefined}
       confirm="meter"
       isReady={isReady}
-      act={start}
+      mutation={start}
       onRun={() => start.run({ windowMs }, onClose)}
       onClose={onClose}
     >
@@ -76,8 +76,8 @@ function StartDialog({ onClose }: { onClose: () => void }) {
             ? undefined
             : 'Enter a whole number of seconds that divides an hour evenly, such as 1h, 5m or 10s.'
         }
-        value={typed}
-        onChange={setTyped}
+        value={inputText}
+        onChange={setInputText}
       />
     </ActionDialog>
   );

@@ -1,7 +1,7 @@
-// What is counted, and how people read it.
+// The usage meters and the formatting of their counts.
 
-import { bytes, count } from '../text/human';
-import { grouped } from './decimal';
+import { formatBytes, formatCount } from '../text/human';
+import { groupDigits } from './decimal';
 
 export const METERS = ['ingress', 'egress', 'transfer', 'storage', 'streams', 'requests'] as const;
 
@@ -17,26 +17,26 @@ const UNITS: Readonly<Record<string, string>> = {
 };
 const HOUR = 3600n;
 
-/** A count as a node gives it. Absent: 0. */
-export function countOf(text: string | undefined): bigint {
+/** Parses a count from a node. A missing or invalid count is 0. */
+export function parseCount(text: string | undefined): bigint {
   return text !== undefined && /^-?\d+$/.test(text) ? BigInt(text) : 0n;
 }
 
-/** Rounded, as the commands have it: `1.5 GiB`, `2.0 MiB-hours`. */
-export function quantity(meter: string, counted: bigint): string {
-  if (counted < 0n) return `-${quantity(meter, -counted)}`;
-  if (meter === 'storage') return `${bytes((counted + HOUR - 1n) / HOUR)}-hours`;
-  if (meter !== 'streams') return UNITS[meter] === 'bytes' ? bytes(counted) : count(counted);
+/** Formats a rounded count as the CLI does: `1.5 GiB`, `2.0 MiB-hours`. */
+export function formatQuantity(meter: string, counted: bigint): string {
+  if (counted < 0n) return `-${formatQuantity(meter, -counted)}`;
+  if (meter === 'storage') return `${formatBytes((counted + HOUR - 1n) / HOUR)}-hours`;
+  if (meter !== 'streams') return UNITS[meter] === 'bytes' ? formatBytes(counted) : formatCount(counted);
   const tenths = (counted * 10n + HOUR / 2n) / HOUR;
-  return `${tenths === 0n && counted > 0n ? '<0.1' : `${count(tenths / 10n)}.${tenths % 10n}`} stream-hours`;
+  return `${tenths === 0n && counted > 0n ? '<0.1' : `${formatCount(tenths / 10n)}.${tenths % 10n}`} stream-hours`;
 }
 
-/** To the last one: `1,536 bytes`. */
-export function exactly(meter: string, counted: string): string {
-  return `${grouped(counted)} ${UNITS[meter] ?? ''}`.trim();
+/** Formats a count without rounding: `1,536 bytes`. */
+export function formatExactCount(meter: string, counted: string): string {
+  return `${groupDigits(counted)} ${UNITS[meter] ?? ''}`.trim();
 }
 
 /** `ingress` → `Ingress`. */
-export function heading(word: string): string {
+export function capitalise(word: string): string {
   return word.charAt(0).toUpperCase() + word.slice(1);
 }

@@ -1,6 +1,6 @@
-// Months and days of bills, which are in UTC.
+// Billing months and days, in UTC.
 
-import { exact, placesOf, sum, written } from './decimal';
+import { decimalPlaces, formatDecimal, parseDecimal, sum } from './decimal';
 
 const DAY_MS = 86_400_000;
 
@@ -13,39 +13,45 @@ export function monthOf(ms: number | bigint): string {
   return new Date(Number(ms)).toISOString().slice(0, 7);
 }
 
-/** When it begins, and when the next one does. */
-export function boundsOf(month: string): [start: number, end: number] {
+/** Returns the start of the month and of the next month, in epoch milliseconds. */
+export function monthBounds(month: string): [start: number, end: number] {
   const [year = 0, number = 0] = month.split('-').map(Number);
   return [Date.UTC(year, number - 1), Date.UTC(year, number)];
 }
 
 export function daysOf(month: string): string[] {
-  const [start, end] = boundsOf(month);
+  const [start, end] = monthBounds(month);
   return Array.from(
     { length: (end - start) / DAY_MS },
-    (_, at) => `${month}-${String(at + 1).padStart(2, '0')}`,
+    (_, index) => `${month}-${String(index + 1).padStart(2, '0')}`,
   );
 }
 
-/** The newest first. The first one is there whatever this machine's clock says. */
+/** Lists months newest first. The month of `sinceMs` is included even if the browser's clock is behind. */
 export function monthsSince(sinceMs: number | bigint, now: number): string[] {
   const months = [monthOf(sinceMs)];
-  for (let [, next] = boundsOf(monthOf(sinceMs)); next <= now; [, next] = boundsOf(monthOf(next))) {
+  for (let [, next] = monthBounds(monthOf(sinceMs)); next <= now; [, next] = monthBounds(monthOf(next))) {
     months.unshift(monthOf(next));
   }
   return months;
 }
 
-/** What amounts come to at the month's end in a straight line. Undefined: less than a day is metered, which says nothing of a month. */
-export function atThisPace(
+/**
+ * Projects the sum linearly to the end of the month. `undefined` if less than a day is metered, which is too
+ * little to extrapolate.
+ */
+export function projectMonthEnd(
   amounts: readonly string[],
   month: string,
   sinceMs: number,
   now: number,
 ): string | undefined {
-  const [start, end] = boundsOf(month);
-  const [gone, left] = [now - Math.max(start, sinceMs), Math.max(end - now, 0)];
-  if (gone < DAY_MS) return undefined;
+  const [start, end] = monthBounds(month);
+  const [elapsed, left] = [now - Math.max(start, sinceMs), Math.max(end - now, 0)];
+  if (elapsed < DAY_MS) return undefined;
   const spent = sum(amounts);
-  return written((exact(spent) * BigInt(gone + left)) / BigInt(gone), placesOf(spent));
+  return formatDecimal(
+    (parseDecimal(spent) * BigInt(elapsed + left)) / BigInt(elapsed),
+    decimalPlaces(spent),
+  );
 }

@@ -1,46 +1,61 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import type { Organisation } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import { TextField } from '../ui/text-field';
-import { formOf, NO_TERMS, readTerms, type TermsForm, termsWords } from './forms';
-import { Check, LinesField, NameChoice } from './parts';
+import {
+  EMPTY_SETTINGS,
+  formOf,
+  type OrganisationForm,
+  organisationArgs,
+  parseOrganisationForm,
+} from './forms';
+import { Checkbox, LinesField, NameSelect } from './parts';
 import { BILLING, useCards, useMetering } from './reads';
 
-/** Makes one, or changes it. A change is of the version that the fields were filled from: nobody else's is overwritten. */
-export function OrganisationDialog({ present, onClose }: { present?: Organisation; onClose: () => void }) {
-  const put = useAct(BILLING.putOrganisation);
+/**
+ * Creates or edits an organisation. An edit expects the version that filled the form, so it cannot overwrite
+ * a concurrent change.
+ */
+export function OrganisationDialog({
+  present: current,
+  onClose,
+}: {
+  present?: Organisation;
+  onClose: () => void;
+}) {
+  const put = useRpcMutation(BILLING.putOrganisation);
   const cards = useCards().rows.map((card) => card.name);
   const { data: metering } = useMetering();
-  const [before, setBefore] = useState(present);
-  const [name, setName] = useState(present?.name ?? '');
-  const [form, setForm] = useState(formOf(present ?? NO_TERMS));
-  const { terms, errors } = readTerms(form, before ?? NO_TERMS);
-  const words = terms && termsWords(before ?? NO_TERMS, terms);
+  const [before, setBefore] = useState(current);
+  const [name, setName] = useState(current?.name ?? '');
+  const [form, setForm] = useState(formOf(current ?? EMPTY_SETTINGS));
+  const { terms, errors } = parseOrganisationForm(form, before ?? EMPTY_SETTINGS);
+  const args = terms && organisationArgs(before ?? EMPTY_SETTINGS, terms);
   const isReady =
-    words !== undefined &&
+    args !== undefined &&
     name !== '' &&
     nameError(name) === undefined &&
-    (before === undefined || words.length > 0);
-  const field = (of: keyof TermsForm) => ({
-    value: form[of],
-    error: errors[of],
-    onChange: (to: string) => setForm({ ...form, [of]: to }),
+    (before === undefined || args.length > 0);
+  const field = (key: keyof OrganisationForm) => ({
+    value: form[key],
+    error: errors[key],
+    onChange: (to: string) => setForm({ ...form, [key]: to }),
   });
-  const readAnew = () => {
-    setBefore(present);
-    setForm(formOf(present ?? NO_TERMS));
+  const reload = () => {
+    setBefore(current);
+    setForm(formOf(current ?? EMPTY_SETTINGS));
     put.reset();
   };
   return (
     <ActionDialog
       title={before ? `Edit organisation ${name}` : 'Create organisation'}
       verb={before ? 'Save' : 'Create'}
-      command={isReady ? ['organisation', before ? 'update' : 'create', name, ...words] : undefined}
+      command={isReady ? ['organisation', before ? 'update' : 'create', name, ...args] : undefined}
       isReady={isReady}
-      act={put}
+      mutation={put}
       onRun={() =>
         put.run({ organisation: { name, ...terms }, expectedVersion: before?.version ?? 0n }, onClose)
       }
@@ -62,9 +77,9 @@ export function OrganisationDialog({ present, onClose }: { present?: Organisatio
           hint="Defaults to the organisation name."
           {...field('displayName')}
         />
-        <NameChoice
+        <NameSelect
           label="Rate card"
-          none="none (usage is not priced)"
+          emptyText="none (usage is not priced)"
           names={cards}
           value={form.rateCard || undefined}
           onChange={(to) => setForm({ ...form, rateCard: to ?? '' })}
@@ -93,14 +108,14 @@ export function OrganisationDialog({ present, onClose }: { present?: Organisatio
         />
       </div>
       {metering !== undefined && metering.metering === undefined && (
-        <p className="old">
+        <p className="notice">
           Creating the first organisation permanently enables metering, with one-hour windows.
         </p>
       )}
-      {present?.version !== before?.version && !put.isBusy && (
-        <p className="old row" role="status">
+      {current?.version !== before?.version && !put.isBusy && (
+        <p className="notice row" role="status">
           Another user changed this organisation while you were editing it.
-          <button type="button" className="small" onClick={readAnew}>
+          <button type="button" className="small" onClick={reload}>
             Discard my changes and reload
           </button>
         </p>
@@ -110,7 +125,7 @@ export function OrganisationDialog({ present, onClose }: { present?: Organisatio
 }
 
 export function DeleteOrganisationDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useAct(BILLING.deleteOrganisation);
+  const remove = useRpcMutation(BILLING.deleteOrganisation);
   const navigate = useNavigate();
   const [force, setForce] = useState(false);
   return (
@@ -119,7 +134,7 @@ export function DeleteOrganisationDialog({ name, onClose }: { name: string; onCl
       verb="Delete permanently"
       command={['organisation', 'delete', name, ...(force ? ['--force'] : [])]}
       confirm={name}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ name, force }, () => void navigate({ to: '/billing/organisations' }))}
       onClose={onClose}
     >
@@ -127,9 +142,9 @@ export function DeleteOrganisationDialog({ name, onClose }: { name: string; onCl
         The organisation's budgets are also deleted. Its tenants and invoices are not. An organisation with
         uninvoiced costs can be deleted only by force.
       </p>
-      <Check isOn={force} onChange={setForce}>
+      <Checkbox isOn={force} onChange={setForce}>
         Force deletion. Uninvoiced costs will never be billed.
-      </Check>
+      </Checkbox>
     </ActionDialog>
   );
 }

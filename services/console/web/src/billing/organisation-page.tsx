@@ -1,62 +1,64 @@
 import { Link, useParams } from '@tanstack/react-router';
-import { useRead } from '../api/calls';
-import { useMay } from '../api/permissions';
+import { useRpcQuery } from '../api/calls';
+import { useHasPermission } from '../api/permissions';
 import type { Organisation, OrganisationTenant } from '../gen/meridian/v1/terms_pb';
 import { type Column, DataTable } from '../ui/data-table';
-import { Facts } from '../ui/facts';
-import { Empty, Panel } from '../ui/page';
+import { DescriptionList } from '../ui/facts';
+import { EmptyState, Panel } from '../ui/page';
 import { Time } from '../ui/time';
 import { BillingFrame } from './billing-frame';
 import { labelsLine } from './forms';
 import { DeleteOrganisationDialog, OrganisationDialog } from './organisation-dialogs';
-import { Loaded, Opens } from './parts';
+import { DialogButton, Loaded } from './parts';
 import { BILLING } from './reads';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
-/** One organisation: its tenants, owners, labels and prices. */
+/** Shows an organisation's tenants, owners, labels and rate card. */
 export function OrganisationPage() {
   const { name } = useParams({ from: '/billing/organisations/$name' });
-  const { search, close } = useAddress();
-  const bills = useMay('manage-billing');
-  const reading = useRead(BILLING.listOrganisations, { name }, { every: 10_000 });
-  const present = reading.data?.organisations[0];
+  const { search, close } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
+  const query = useRpcQuery(BILLING.listOrganisations, { name }, { refetchIntervalMs: 10_000 });
+  const current = query.data?.organisations[0];
   return (
     <BillingFrame
       title={`Organisation ${name}`}
-      needs="owns"
-      beside={
-        bills &&
-        present && (
+      needs="ownsOrganisation"
+      headerExtra={
+        canManageBilling &&
+        current && (
           <>
-            <Opens dialog="change">Edit…</Opens>
-            <Opens dialog="delete">Delete…</Opens>
+            <DialogButton dialog="change">Edit…</DialogButton>
+            <DialogButton dialog="delete">Delete…</DialogButton>
           </>
         )
       }
     >
-      <Loaded reading={reading}>
+      <Loaded query={query}>
         {() =>
-          present ? (
-            <Shown organisation={present} />
+          current ? (
+            <Details organisation={current} />
           ) : (
-            <Empty>This organisation does not exist, or you do not have access to it.</Empty>
+            <EmptyState>This organisation does not exist, or you do not have access to it.</EmptyState>
           )
         }
       </Loaded>
-      {bills && present && search.do === 'change' && <OrganisationDialog present={present} onClose={close} />}
-      {bills && search.do === 'delete' && <DeleteOrganisationDialog name={name} onClose={close} />}
+      {canManageBilling && current && search.do === 'change' && (
+        <OrganisationDialog present={current} onClose={close} />
+      )}
+      {canManageBilling && search.do === 'delete' && <DeleteOrganisationDialog name={name} onClose={close} />}
     </BillingFrame>
   );
 }
 
-function Shown({ organisation }: { organisation: Organisation }) {
+function Details({ organisation }: { organisation: Organisation }) {
   const { name, displayName, rateCard, owners, labels, tenants, version, createdAtMs } = organisation;
   const only = { organisation: name };
   return (
     <>
       <Panel
         title={displayName || name}
-        beside={
+        headerExtra={
           <span className="row">
             <Link to="/billing" search={only}>
               View usage
@@ -75,7 +77,7 @@ function Shown({ organisation }: { organisation: Organisation }) {
           </span>
         }
       >
-        <Facts
+        <DescriptionList
           rows={[
             [
               'Rate card',
@@ -96,7 +98,7 @@ function Shown({ organisation }: { organisation: Organisation }) {
       </Panel>
       <Panel title="Tenants">
         {tenants.length === 0 ? (
-          <Empty>This organisation has no tenants.</Empty>
+          <EmptyState>This organisation has no tenants.</EmptyState>
         ) : (
           <DataTable
             label="List of tenants"

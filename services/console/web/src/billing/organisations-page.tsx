@@ -1,58 +1,58 @@
 import { Link } from '@tanstack/react-router';
 import { ListPanel } from '../access/list-panel';
-import { useMay } from '../api/permissions';
+import { useHasPermission } from '../api/permissions';
 import type { Organisation } from '../gen/meridian/v1/terms_pb';
-import { count } from '../text/human';
+import { formatCount } from '../text/human';
 import type { Column } from '../ui/data-table';
 import { BillingFrame } from './billing-frame';
 import { labelsLine } from './forms';
 import { OrganisationDialog } from './organisation-dialogs';
-import { Key, Opens } from './parts';
+import { DialogButton, OptionalName } from './parts';
 import { useOrganisations } from './reads';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
 const key = ({ name }: Organisation) => name;
-const texts = (one: Organisation) => [
-  one.name,
-  one.displayName,
-  one.rateCard,
-  labelsLine(one.labels),
-  ...one.owners,
-  ...one.tenants.map(({ name }) => name),
+const searchTexts = (entry: Organisation) => [
+  entry.name,
+  entry.displayName,
+  entry.rateCard,
+  labelsLine(entry.labels),
+  ...entry.owners,
+  ...entry.tenants.map(({ name }) => name),
 ];
 
-/** Who gets bills. */
+/** Lists the organisations, which receive invoices. */
 export function OrganisationsPage() {
   const {
     search: { q, sort, do: dialog },
-    amend,
+    replaceSearch,
     close,
-  } = useAddress();
-  const bills = useMay('manage-billing');
+  } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
   const organisations = useOrganisations();
   return (
     <BillingFrame
-      needs="owns"
-      beside={
-        bills && (
-          <Opens dialog="create" isPrimary>
+      needs="ownsOrganisation"
+      headerExtra={
+        canManageBilling && (
+          <DialogButton dialog="create" isPrimary>
             Create organisation…
-          </Opens>
+          </DialogButton>
         )
       }
     >
       <ListPanel
         title="Organisations"
-        thing="organisation"
+        itemName="organisation"
         pages={organisations}
         columns={COLUMNS}
         rowKey={key}
-        texts={texts}
+        searchTexts={searchTexts}
         search={{ q, sort }}
-        onSearch={amend}
-        none="No organisations yet. An organisation receives one invoice per month for all its tenants."
+        onSearch={replaceSearch}
+        emptyText="No organisations yet. An organisation receives one invoice per month for all its tenants."
       />
-      {bills && dialog === 'create' && <OrganisationDialog onClose={close} />}
+      {canManageBilling && dialog === 'create' && <OrganisationDialog onClose={close} />}
     </BillingFrame>
   );
 }
@@ -78,14 +78,14 @@ const COLUMNS: Column<Organisation>[] = [
     id: 'card',
     header: 'Rate card',
     sortBy: ({ rateCard }) => rateCard,
-    cell: ({ rateCard }) => <Key name={rateCard} />,
+    cell: ({ rateCard }) => <OptionalName name={rateCard} />,
   },
   {
     id: 'tenants',
     header: 'Tenants',
     numeric: true,
     sortBy: ({ tenants }) => tenants.length,
-    cell: ({ tenants }) => count(tenants.length),
+    cell: ({ tenants }) => formatCount(tenants.length),
   },
   { id: 'owners', header: 'Owners', cell: ({ owners }) => owners.join(', ') },
   { id: 'labels', header: 'Labels', cell: ({ labels }) => labelsLine(labels) },

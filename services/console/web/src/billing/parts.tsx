@@ -1,114 +1,117 @@
-// Small things that several of these pages have.
+// Small components shared by the Billing pages.
 
 import type { ReactNode } from 'react';
-import type { Reading } from '../api/calls';
+import type { QueryResult } from '../api/calls';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
 import { ChoiceField } from '../ui/choice-field';
 import { Field } from '../ui/field';
-import { OldNote } from '../ui/old-note';
+import { StaleDataNotice } from '../ui/old-note';
 import styles from './billing.module.css';
-import { grouped } from './decimal';
-import { countOf, exactly, quantity } from './meters';
+import { groupDigits } from './decimal';
+import { formatExactCount, formatQuantity, parseCount } from './meters';
 import { monthsSince } from './months';
 import { useOrganisations } from './reads';
 import type { BillingSearch } from './search';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
-/** What was read, once it is there; and why it is old, or is not. */
-export function Loaded<T>({ reading, children }: { reading: Reading<T>; children: (data: T) => ReactNode }) {
+/** Renders a query's data once it has loaded, with a notice if it is stale or failed. */
+export function Loaded<T>({ query, children }: { query: QueryResult<T>; children: (data: T) => ReactNode }) {
   return (
     <>
-      <OldNote reading={reading} />
-      {reading.data === undefined
-        ? reading.isLoading && <p role="status">Loading…</p>
-        : children(reading.data)}
+      <StaleDataNotice query={query} />
+      {query.data === undefined ? query.isLoading && <p role="status">Loading…</p> : children(query.data)}
     </>
   );
 }
 
-interface OpensProps {
+interface DialogButtonProps {
   dialog: NonNullable<BillingSearch['do']>;
-  /** The row that it is of, and what a screen reader calls the button then. */
+  /** The key of the row that the dialog applies to. `label` is then the button's accessible name. */
   row?: string;
   label?: string;
   isPrimary?: boolean;
   children: ReactNode;
 }
 
-/** A button that opens a dialog, by way of the address. */
-export function Opens({ dialog, row, label, isPrimary = false, children }: OpensProps) {
-  const { go } = useAddress();
-  const look = isPrimary ? 'primary' : row === undefined ? undefined : 'small';
+/** A button that opens a dialog by changing the URL. */
+export function DialogButton({ dialog, row, label, isPrimary = false, children }: DialogButtonProps) {
+  const { pushSearch } = useBillingSearch();
+  const buttonClass = isPrimary ? 'primary' : row === undefined ? undefined : 'small';
   return (
-    <button type="button" className={look} aria-label={label} onClick={() => go({ do: dialog, row })}>
+    <button
+      type="button"
+      className={buttonClass}
+      aria-label={label}
+      onClick={() => pushSearch({ do: dialog, row })}
+    >
       {children}
     </button>
   );
 }
 
-export function RowButtons({ thing, row }: { thing: string; row: string }) {
+export function RowButtons({ itemName, row }: { itemName: string; row: string }) {
   return (
     <span className={styles.line}>
-      <Opens dialog="change" row={row} label={`Edit ${thing} ${row}`}>
+      <DialogButton dialog="change" row={row} label={`Edit ${itemName} ${row}`}>
         Edit
-      </Opens>
-      <Opens dialog="delete" row={row} label={`Delete ${thing} ${row}`}>
+      </DialogButton>
+      <DialogButton dialog="delete" row={row} label={`Delete ${itemName} ${row}`}>
         Delete
-      </Opens>
+      </DialogButton>
     </span>
   );
 }
 
-interface NameChoiceProps {
+interface NameSelectProps {
   label: string;
-  /** What it means to choose none. Absent: one is always chosen. */
-  none?: string | undefined;
+  /** The label of the empty option. If omitted, a name is always selected. */
+  emptyText?: string | undefined;
   hint?: string;
   names: readonly string[];
   value: string | undefined;
   onChange: (value: string | undefined) => void;
 }
 
-/** One of some names. What an address names is among them, so that the field shows what the page does. */
-export function NameChoice({ label, none, hint, names, value, onChange }: NameChoiceProps) {
+/** A drop-down list of names. It always includes `value`, so that it matches what the URL selects. */
+export function NameSelect({ label, emptyText, hint, names, value, onChange }: NameSelectProps) {
   const all = value === undefined || names.includes(value) ? names : [value, ...names];
   const choices = all.map((name): [string, string] => [name, name]);
   return (
     <ChoiceField
       label={label}
       hint={hint}
-      value={value ?? (none === undefined ? (all[0] ?? '') : '')}
-      choices={none === undefined ? choices : [['', none], ...choices]}
+      value={value ?? (emptyText === undefined ? (all[0] ?? '') : '')}
+      choices={emptyText === undefined ? choices : [['', emptyText], ...choices]}
       onChange={(to) => onChange(to || undefined)}
     />
   );
 }
 
-export function MonthFilter({ metering, none }: { metering: Metering; none?: string }) {
-  const { search, go } = useAddress();
+export function MonthFilter({ metering, emptyText }: { metering: Metering; emptyText?: string }) {
+  const { search, pushSearch } = useBillingSearch();
   const months = monthsSince(metering.sinceMs, Date.now());
   return (
-    <NameChoice
+    <NameSelect
       label="Month"
-      none={none}
+      emptyText={emptyText}
       names={months}
       value={search.month}
-      onChange={(month) => go({ month })}
+      onChange={(month) => pushSearch({ month })}
     />
   );
 }
 
 export function OrganisationFilter() {
-  const { search, go } = useAddress();
+  const { search, pushSearch } = useBillingSearch();
   const names = useOrganisations().rows.map(({ name }) => name);
   if (names.length === 0 && search.organisation === undefined) return null;
   return (
-    <NameChoice
+    <NameSelect
       label="Organisation"
-      none="all"
+      emptyText="all"
       names={names}
       value={search.organisation}
-      onChange={(organisation) => go({ organisation })}
+      onChange={(organisation) => pushSearch({ organisation })}
     />
   );
 }
@@ -122,7 +125,7 @@ interface LinesFieldProps {
   onChange: (value: string) => void;
 }
 
-/** A text of several lines. */
+/** A multi-line text field. */
 export function LinesField({ label, hint, error, rows = 3, value, onChange }: LinesFieldProps) {
   return (
     <Field label={label} hint={hint} error={error}>
@@ -139,7 +142,7 @@ export function LinesField({ label, hint, error, rows = 3, value, onChange }: Li
   );
 }
 
-export function Check({
+export function Checkbox({
   isOn,
   onChange,
   children,
@@ -156,38 +159,44 @@ export function Check({
   );
 }
 
-/** Rounded, with the exact count as its title. */
+/** Shows a rounded quantity, with the exact count as a tooltip. */
 export function Quantity({ meter, counted = '0' }: { meter: string; counted: string | undefined }) {
-  return <span title={exactly(meter, counted)}>{quantity(meter, countOf(counted))}</span>;
+  return <span title={formatExactCount(meter, counted)}>{formatQuantity(meter, parseCount(counted))}</span>;
 }
 
-/** A name, where there may be none. */
-export function Key({ name }: { name: string | undefined }) {
-  return name ? <span title={name}>{name}</span> : <span className="fine">(none)</span>;
+/** Shows a name, or "(none)" if it is empty. */
+export function OptionalName({ name }: { name: string | undefined }) {
+  return name ? <span title={name}>{name}</span> : <span className="muted">(none)</span>;
 }
 
-/** How much of something is taken, as a bar and a number. */
-export function Share({ perCent, isBad = false }: { perCent: bigint | undefined; isBad?: boolean }) {
-  if (perCent === undefined) return null;
+/** Shows a percentage as a bar and a number. */
+export function PercentBar({
+  percentage,
+  isBad = false,
+}: {
+  percentage: bigint | undefined;
+  isBad?: boolean;
+}) {
+  if (percentage === undefined) return null;
   return (
     <span className={styles.line}>
       <span className={styles.track}>
         <span
           className={isBad ? styles.bad : undefined}
-          style={{ width: `${Math.max(0, Math.min(100, Number(perCent)))}%` }}
+          style={{ width: `${Math.max(0, Math.min(100, Number(percentage)))}%` }}
         />
       </span>
-      {grouped(String(perCent))}%
+      {groupDigits(String(percentage))}%
     </span>
   );
 }
 
-/** Who is left out, and why, in a node's words. */
-export function LeftOut({ lines }: { lines: readonly string[] }) {
+/** Lists the node's explanations of what a result excludes. */
+export function ExclusionList({ lines }: { lines: readonly string[] }) {
   if (lines.length === 0) return null;
   return (
-    <div className="old">
-      <strong className="whole">Not included:</strong>
+    <div className="notice">
+      <strong className="nowrap">Not included:</strong>
       <ul>
         {lines.map((line) => (
           <li key={line}>{line}</li>

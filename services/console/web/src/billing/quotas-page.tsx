@@ -1,100 +1,106 @@
 import { useState } from 'react';
 import { ListPanel } from '../access/list-panel';
 import { principalError } from '../access/roles';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
-import { useMay } from '../api/permissions';
+import { useHasPermission } from '../api/permissions';
 import { nameError } from '../streams/settings';
-import { SYSTEM, useTenants } from '../streams/tenants';
+import { SYSTEM_TENANT, useTenants } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
-import { perCent } from './decimal';
+import { percentage } from './decimal';
 import {
-  holderWords,
+  formatLimit,
+  holderArgs,
+  holderField,
   isPrincipal,
   isRate,
   isSize,
   type Limit,
   type LimitRow,
   type Limits,
+  limitArgs,
   limitRows,
   limitsFor,
   limitText,
-  limitWords,
-  readLimit,
-  shown,
-  whose,
+  parseLimit,
 } from './limits';
-import { heading } from './meters';
-import { Opens, RowButtons, Share } from './parts';
+import { capitalise } from './meters';
+import { DialogButton, PercentBar, RowButtons } from './parts';
 import { BILLING, useMetering } from './reads';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
-const key = ({ holder, limit }: LimitRow) => `${holder} ${limit.word}`;
-const taken = ({ used, most }: LimitRow) => (used === undefined ? undefined : perCent(used, most));
-const verdict = ({ limit, isReached }: LimitRow) =>
+const key = ({ holder, limit }: LimitRow) => `${holder} ${limit.flag}`;
+const usedPercent = ({ used, max }: LimitRow) => (used === undefined ? undefined : percentage(used, max));
+const enforcement = ({ limit, isReached }: LimitRow) =>
   isReached ? (isRate(limit) ? 'throttled' : 'rejected') : '';
-const texts = (row: LimitRow) => [key(row), verdict(row)];
+const searchTexts = (row: LimitRow) => [key(row), enforcement(row)];
 
-/** How much tenants and principals may use, and who is held back. */
+/** Lists the quotas of tenants and principals, and shows which are being enforced. */
 export function QuotasPage() {
   const {
     search: { q, sort, do: dialog, row },
-    amend,
+    replaceSearch,
     close,
-  } = useAddress();
-  const bills = useMay('manage-billing');
+  } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
   const limits = usePages(
     BILLING.listQuotas,
     (pageToken) => ({ pageToken }),
     ({ quotas, region, nextPageToken }) => ({
-      rows: quotas.flatMap(limitRows).map((one) => ({ ...one, region })),
+      rows: quotas.flatMap(limitRows).map((entry) => ({ ...entry, region })),
       next: nextPageToken,
     }),
-    { all: true, every: 2000 },
+    { all: true, refetchIntervalMs: 2000 },
   );
-  const named = limits.rows.find(({ holder }) => holder === row);
-  const held = [...new Set(limits.rows.filter((one) => one.isReached).map((one) => one.holder))];
+  const selectedRow = limits.rows.find(({ holder }) => holder === row);
+  const limitedHolders = [
+    ...new Set(limits.rows.filter((entry) => entry.isReached).map((entry) => entry.holder)),
+  ];
   const region = limits.rows[0]?.region;
   return (
     <BillingFrame
-      beside={
-        bills && (
-          <Opens dialog="create" isPrimary>
+      headerExtra={
+        canManageBilling && (
+          <DialogButton dialog="create" isPrimary>
             Create quota…
-          </Opens>
+          </DialogButton>
         )
       }
     >
-      {held.length > 0 && (
-        <p className="old" role="status">
-          Throttled or rejected in the last 10 seconds: {held.slice(0, 10).join(', ')}
-          {held.length > 10 && ` and ${held.length - 10} more`}.
+      {limitedHolders.length > 0 && (
+        <p className="notice" role="status">
+          Throttled or rejected in the last 10 seconds: {limitedHolders.slice(0, 10).join(', ')}
+          {limitedHolders.length > 10 && ` and ${limitedHolders.length - 10} more`}.
         </p>
       )}
       <ListPanel
         title="Quotas"
-        thing="limit"
+        itemName="limit"
         pages={limits}
-        columns={bills ? MANAGED : COLUMNS}
+        columns={canManageBilling ? COLUMNS_WITH_ACTIONS : COLUMNS}
         rowKey={key}
-        texts={texts}
+        searchTexts={searchTexts}
         search={{ q, sort }}
-        onSearch={amend}
-        none="No quotas apply to the tenants or principals that you can view."
+        onSearch={replaceSearch}
+        emptyText="No quotas apply to the tenants or principals that you can view."
       />
       {region !== undefined && (
-        <p className="fine">
+        <p className="muted">
           Rates, connections and stored bytes are shown for region {region}. For another region, open the
           console there.
         </p>
       )}
-      {bills && dialog === 'create' && <QuotaDialog others={limits.rows} onClose={close} />}
-      {bills && dialog === 'change' && named && <QuotaDialog before={named} onClose={close} />}
-      {bills && dialog === 'delete' && row !== undefined && <DeleteDialog holder={row} onClose={close} />}
+      {canManageBilling && dialog === 'create' && <QuotaDialog others={limits.rows} onClose={close} />}
+      {canManageBilling && dialog === 'change' && selectedRow && (
+        <QuotaDialog before={selectedRow} onClose={close} />
+      )}
+      {canManageBilling && dialog === 'delete' && row !== undefined && (
+        <DeleteDialog holder={row} onClose={close} />
+      )}
     </BillingFrame>
   );
 }
@@ -106,37 +112,41 @@ const COLUMNS: Column<LimitRow>[] = [
     sortBy: ({ holder }) => holder,
     cell: ({ holder }) => holder,
   },
-  { id: 'limit', header: 'Resource', sortBy: ({ limit }) => limit.word, cell: ({ limit }) => limit.word },
-  { id: 'most', header: 'Limit', numeric: true, cell: ({ limit, most }) => shown(limit, most) },
+  { id: 'limit', header: 'Resource', sortBy: ({ limit }) => limit.flag, cell: ({ limit }) => limit.flag },
+  { id: 'most', header: 'Limit', numeric: true, cell: ({ limit, max }) => formatLimit(limit, max) },
   {
     id: 'used',
     header: 'Used',
     numeric: true,
-    cell: ({ limit, used }) => (used === undefined ? 'unknown' : shown(limit, used)),
+    cell: ({ limit, used }) => (used === undefined ? 'unknown' : formatLimit(limit, used)),
   },
   {
     id: 'taken',
     header: '% of limit',
-    sortBy: taken,
-    cell: (row) => <Share perCent={taken(row)} isBad={row.isReached} />,
+    sortBy: usedPercent,
+    cell: (row) => <PercentBar percentage={usedPercent(row)} isBad={row.isReached} />,
   },
-  { id: 'state', header: 'Status', sortBy: verdict, cell: (row) => <Standing row={row} /> },
+  { id: 'state', header: 'Status', sortBy: enforcement, cell: (row) => <StatusCell row={row} /> },
 ];
 
-const MANAGED: Column<LimitRow>[] = [
+const COLUMNS_WITH_ACTIONS: Column<LimitRow>[] = [
   ...COLUMNS,
   {
     id: 'actions',
     header: 'Actions',
     width: '10rem',
-    cell: ({ holder }) => <RowButtons thing="quota for" row={holder} />,
+    cell: ({ holder }) => <RowButtons itemName="quota for" row={holder} />,
   },
 ];
 
-function Standing({ row }: { row: LimitRow }) {
-  if (row.isReached) return <State tone="bad">{verdict(row)}</State>;
+function StatusCell({ row }: { row: LimitRow }) {
+  if (row.isReached) return <StatusBadge tone="bad">{enforcement(row)}</StatusBadge>;
   if (row.used === undefined) return null;
-  return row.used >= row.most ? <State tone="busy">at limit</State> : <State tone="good">within limit</State>;
+  return row.used >= row.max ? (
+    <StatusBadge tone="busy">at limit</StatusBadge>
+  ) : (
+    <StatusBadge tone="good">within limit</StatusBadge>
+  );
 }
 
 function QuotaDialog({
@@ -148,31 +158,31 @@ function QuotaDialog({
   others?: readonly LimitRow[];
   onClose: () => void;
 }) {
-  const put = useAct(BILLING.putQuota);
-  const tenants = useTenants().filter((name) => name !== SYSTEM);
+  const put = useRpcMutation(BILLING.putQuota);
+  const tenants = useTenants().filter((name) => name !== SYSTEM_TENANT);
   const { data: metering } = useMetering();
   const [holder, setHolder] = useState(before?.holder ?? '');
-  const [typed, setTyped] = useState<Partial<Record<Limit['field'], string>>>({});
+  const [inputText, setInputText] = useState<Partial<Record<Limit['field'], string>>>({});
   const fields = limitsFor(holder).map((limit) => {
-    const text = typed[limit.field] ?? limitText(limit, before?.quota[limit.field]);
-    return { limit, text, read: readLimit(limit, text) };
+    const text = inputText[limit.field] ?? limitText(limit, before?.quota[limit.field]);
+    return { limit, text, read: parseLimit(limit, text) };
   });
   const after: Limits = Object.fromEntries(
     fields.flatMap(({ limit, read }) => (typeof read === 'bigint' ? [[limit.field, read]] : [])),
   );
-  const isTaken = !put.isBusy && others.some((one) => one.holder === holder);
-  const misnamed = isTaken
+  const isTaken = !put.isBusy && others.some((entry) => entry.holder === holder);
+  const nameProblem = isTaken
     ? 'This tenant or principal already has a quota. Edit it instead.'
     : (isPrincipal(holder) ? principalError : nameError)(holder);
-  const words = limitWords(before?.quota ?? {}, after);
+  const args = limitArgs(before?.quota ?? {}, after);
   const isLimited = Object.keys(after).length > 0;
   const isReady =
     holder !== '' &&
-    misnamed === undefined &&
+    nameProblem === undefined &&
     isLimited &&
-    words.length > 0 &&
+    args.length > 0 &&
     fields.every(({ read }) => typeof read !== 'string');
-  const begins =
+  const enablesMetering =
     metering !== undefined &&
     metering.metering === undefined &&
     (after.storedBytes ?? after.mirroredBytes) !== undefined;
@@ -180,18 +190,18 @@ function QuotaDialog({
     <ActionDialog
       title={before ? `Edit quota for ${holder}` : 'Create quota'}
       verb="Save"
-      command={isReady ? ['quota', 'set', ...holderWords(holder), ...words] : undefined}
+      command={isReady ? ['quota', 'set', ...holderArgs(holder), ...args] : undefined}
       isReady={isReady}
-      act={put}
-      onRun={() => put.run({ quota: { ...whose(holder), ...after } }, onClose)}
+      mutation={put}
+      onRun={() => put.run({ quota: { ...holderField(holder), ...after } }, onClose)}
       onClose={onClose}
     >
       {before === undefined && (
         <TextField
           label="Tenant or principal"
           hint="A tenant name, or a principal such as service:etl."
-          error={misnamed}
-          known={tenants}
+          error={nameProblem}
+          suggestions={tenants}
           isRequired
           value={holder}
           onChange={setHolder}
@@ -205,17 +215,17 @@ function QuotaDialog({
         {fields.map(({ limit, text, read }) => (
           <TextField
             key={limit.field}
-            label={heading(limit.word)}
+            label={capitalise(limit.flag)}
             hint={isSize(limit) ? `${limit.hint} For example, 10MiB.` : limit.hint}
             error={typeof read === 'string' ? read : undefined}
             value={text}
-            onChange={(to) => setTyped({ ...typed, [limit.field]: to })}
+            onChange={(to) => setInputText({ ...inputText, [limit.field]: to })}
           />
         ))}
       </div>
       {before !== undefined && !isLimited && <p>To remove all limits, delete the quota.</p>}
-      {begins && (
-        <p className="old">
+      {enablesMetering && (
+        <p className="notice">
           A limit on stored or mirrored bytes permanently enables metering, with one-hour windows.
         </p>
       )}
@@ -224,14 +234,14 @@ function QuotaDialog({
 }
 
 function DeleteDialog({ holder, onClose }: { holder: string; onClose: () => void }) {
-  const remove = useAct(BILLING.deleteQuota);
+  const remove = useRpcMutation(BILLING.deleteQuota);
   return (
     <ActionDialog
       title={`Delete quota for ${holder}`}
       verb="Delete"
-      command={['quota', 'delete', ...holderWords(holder)]}
-      act={remove}
-      onRun={() => remove.run(whose(holder), onClose)}
+      command={['quota', 'delete', ...holderArgs(holder)]}
+      mutation={remove}
+      onRun={() => remove.run(holderField(holder), onClose)}
       onClose={onClose}
     >
       <p>All limits in this quota are removed within a second.</p>

@@ -1,60 +1,60 @@
-// What several of these pages read. Nodes leave out of lists what is not the caller's.
+// Queries shared by the Billing pages. Nodes filter each list by the caller's access.
 
-import { type Reading, useRead } from '../api/calls';
+import { type QueryResult, useRpcQuery } from '../api/calls';
 import { type Pages, usePages } from '../api/pages';
-import { useAllowed } from '../api/permissions';
+import { usePermission } from '../api/permissions';
 import { BillingService, type GetMeteringResponse } from '../gen/meridian/v1/billing_pb';
 import type { Organisation, RateCard } from '../gen/meridian/v1/terms_pb';
 
 export const BILLING = BillingService.method;
 
-/** For what grows with usage. A node that is asked first reads all usage that there is. */
-export const GROWING = { every: 5000, timeoutMs: 60_000 };
-/** For what a node computes from the first frame on. */
-export const REPLAYED = { timeoutMs: 600_000 };
-/** The most rows of a page of usage or cost. */
+/** The timeout is long because a node reads all recorded usage on its first request. */
+export const USAGE_QUERY_OPTIONS = { refetchIntervalMs: 5000, timeoutMs: 60_000 };
+/** Options for calls that a node computes from the first usage frame. */
+export const REPLAY_OPTIONS = { timeoutMs: 600_000 };
+/** The maximum number of rows in a page of usage or cost. */
 export const PAGE_SIZE = 10_000;
 
-const ask = (pageToken: string) => ({ pageToken });
+const makeRequest = (pageToken: string) => ({ pageToken });
 
-export function useMetering(): Reading<GetMeteringResponse> {
-  return useRead(BILLING.getMetering, {}, GROWING);
+export function useMetering(): QueryResult<GetMeteringResponse> {
+  return useRpcQuery(BILLING.getMetering, {}, USAGE_QUERY_OPTIONS);
 }
 
 export function useOrganisations(): Pages<Organisation> {
   return usePages(
     BILLING.listOrganisations,
-    ask,
+    makeRequest,
     ({ organisations, nextPageToken }) => ({ rows: organisations, next: nextPageToken }),
-    { all: true, every: 60_000 },
+    { all: true, refetchIntervalMs: 60_000 },
   );
 }
 
 export function useCards(): Pages<RateCard> {
   return usePages(
     BILLING.listRateCards,
-    ask,
+    makeRequest,
     ({ rateCards, nextPageToken }) => ({ rows: rateCards, next: nextPageToken }),
     { all: true },
   );
 }
 
-/** Rows of the question before would stand under the wrong heads. */
-export function fresh<Row>(pages: Pages<Row>): Pages<Row> {
-  return pages.isOld ? { ...pages, rows: [], isLoading: true } : pages;
+/** Hides the rows of the previous query, which would appear under the wrong column headers. */
+export function withoutPlaceholder<Row>(pages: Pages<Row>): Pages<Row> {
+  return pages.isPlaceholder ? { ...pages, rows: [], isLoading: true } : pages;
 }
 
-/** Undefined: not known yet. */
-export interface Sight {
-  /** The caller sees and changes all. */
-  bills: boolean | undefined;
-  /** That, or it owns an organisation. */
-  owns: boolean | undefined;
+/** The caller's access to billing. Fields are `undefined` while loading. */
+export interface BillingAccess {
+  /** Whether the caller can view and change all billing data. */
+  canManageBilling: boolean | undefined;
+  /** Whether the caller owns an organisation or can manage billing. */
+  ownsOrganisation: boolean | undefined;
 }
 
-export function useSight(): Sight {
-  const bills = useAllowed('manage-billing');
+export function useBillingAccess(): BillingAccess {
+  const canManageBilling = usePermission('manage-billing');
   const { rows, isLoading } = useOrganisations();
-  if (bills === true || rows.length > 0) return { bills, owns: true };
-  return { bills, owns: isLoading ? undefined : bills };
+  if (canManageBilling === true || rows.length > 0) return { canManageBilling, ownsOrganisation: true };
+  return { canManageBilling, ownsOrganisation: isLoading ? undefined : canManageBilling };
 }

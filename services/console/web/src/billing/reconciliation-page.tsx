@@ -1,81 +1,88 @@
 import { useMemo } from 'react';
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import type {
   GetReconciliationResponse,
   ReconciledSum,
   UsageDifference,
 } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
-import { counted } from '../text/human';
+import { pluralise } from '../text/human';
 import { type Column, DataTable } from '../ui/data-table';
-import { Empty, Panel } from '../ui/page';
-import { State } from '../ui/state';
+import { EmptyState, Panel } from '../ui/page';
+import { StatusBadge } from '../ui/state';
 import { Time } from '../ui/time';
 import styles from './billing.module.css';
 import { BillingFrame } from './billing-frame';
-import { grouped } from './decimal';
-import { Metered } from './metered';
+import { groupDigits } from './decimal';
+import { RequireMetering } from './metered';
 import { Loaded, MonthFilter } from './parts';
-import { BILLING, GROWING } from './reads';
-import { useAddress } from './use-address';
+import { BILLING, USAGE_QUERY_OPTIONS } from './reads';
+import { useBillingSearch } from './use-address';
 
-/** Whether gateways, logs, regions and invoices agree. */
+/** Shows whether the usage counts of gateways, logs, regions and invoices agree. */
 export function ReconciliationPage() {
   return (
-    <BillingFrame needs="bills">
-      <Metered>{(metering) => <Reconciliation metering={metering} />}</Metered>
+    <BillingFrame needs="canManageBilling">
+      <RequireMetering>{(metering) => <Reconciliation metering={metering} />}</RequireMetering>
     </BillingFrame>
   );
 }
 
 function Reconciliation({ metering }: { metering: Metering }) {
-  const { month = '' } = useAddress().search;
-  const reading = useRead(BILLING.getReconciliation, { month }, GROWING);
+  const { month = '' } = useBillingSearch().search;
+  const query = useRpcQuery(BILLING.getReconciliation, { month }, USAGE_QUERY_OPTIONS);
   return (
     <>
       <div className="fields">
         <MonthFilter metering={metering} />
       </div>
-      <Loaded reading={reading}>{(found) => <Found found={found} />}</Loaded>
+      <Loaded query={query}>{(results) => <ReconciliationReport result={results} />}</Loaded>
     </>
   );
 }
 
-function Found({ found: { month, sums, differences } }: { found: GetReconciliationResponse }) {
+function ReconciliationReport({
+  result: { month, sums, differences },
+}: {
+  result: GetReconciliationResponse;
+}) {
   const alarms = differences.filter(({ alarm }) => alarm).length;
   const listed = useMemo(
-    () => differences.map((one, at) => ({ ...one, at })).sort((a, b) => Number(b.alarm) - Number(a.alarm)),
+    () =>
+      differences
+        .map((entry, index) => ({ ...entry, at: index }))
+        .sort((a, b) => Number(b.alarm) - Number(a.alarm)),
     [differences],
   );
   return (
     <>
       <Panel
         title="Discrepancies"
-        beside={
+        headerExtra={
           alarms > 0 ? (
-            <State tone="bad">{counted(alarms, 'alarm')}</State>
+            <StatusBadge tone="bad">{pluralise(alarms, 'alarm')}</StatusBadge>
           ) : (
-            <State tone="good">No alarms</State>
+            <StatusBadge tone="good">No alarms</StatusBadge>
           )
         }
       >
         {listed.length === 0 ? (
-          <Empty>No discrepancies found in {month}.</Empty>
+          <EmptyState>No discrepancies found in {month}.</EmptyState>
         ) : (
           <ul className={`stack ${styles.bare}`}>
-            {listed.map((one) => (
-              <Difference key={one.at} difference={one} />
+            {listed.map((entry) => (
+              <Difference key={entry.at} difference={entry} />
             ))}
           </ul>
         )}
       </Panel>
       <Panel title="Cross-checks">
-        <p className="fine">
+        <p className="muted">
           Each row compares two independent counts of the same usage. They are read at different times, so
           they can differ while events are flowing. Invoices are based on the log.
         </p>
         {sums.length === 0 ? (
-          <Empty>No usage recorded in {month}.</Empty>
+          <EmptyState>No usage recorded in {month}.</EmptyState>
         ) : (
           <DataTable
             label="Cross-checks"
@@ -97,8 +104,8 @@ function Difference({ difference }: { difference: UsageDifference }) {
   return (
     <li>
       <p className="row">
-        <State tone={alarm ? 'bad' : 'quiet'}>{alarm ? 'Alarm' : 'Known cause'}</State>
-        <span className="fine">
+        <StatusBadge tone={alarm ? 'bad' : 'quiet'}>{alarm ? 'Alarm' : 'Known cause'}</StatusBadge>
+        <span className="muted">
           {place.join(', ')} {windowMs > 0n && <Time at={windowMs} />}
         </span>
       </p>
@@ -111,13 +118,17 @@ const SUMS: Column<ReconciledSum>[] = [
   { id: 'check', header: 'Check', cell: ({ check }) => check },
   { id: 'place', header: 'Scope', cell: ({ place }) => place },
   { id: 'left-name', header: 'Source A', cell: ({ leftName }) => leftName },
-  { id: 'left', header: 'Count A', numeric: true, cell: ({ left }) => grouped(left) },
+  { id: 'left', header: 'Count A', numeric: true, cell: ({ left }) => groupDigits(left) },
   { id: 'right-name', header: 'Source B', cell: ({ rightName }) => rightName },
-  { id: 'right', header: 'Count B', numeric: true, cell: ({ right }) => grouped(right) },
+  { id: 'right', header: 'Count B', numeric: true, cell: ({ right }) => groupDigits(right) },
   {
     id: 'same',
     header: 'Result',
     cell: ({ left, right }) =>
-      left === right ? <State tone="good">equal</State> : <State tone="quiet">different</State>,
+      left === right ? (
+        <StatusBadge tone="good">equal</StatusBadge>
+      ) : (
+        <StatusBadge tone="quiet">different</StatusBadge>
+      ),
   },
 ];

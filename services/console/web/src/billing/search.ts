@@ -1,50 +1,51 @@
-// What the addresses of these pages say. They share their words, so that a month or an organisation can be taken along.
+// URL search parameters of the Billing pages. They are shared, so that a month or an organisation carries
+// over between pages.
 
-import { choice, positive, text } from '../text/address';
+import { enumParam, positiveIntParam, textParam } from '../text/address';
 import { METERS, type Meter } from './meters';
 import { isMonth } from './months';
 
 const DIALOGS = ['start', 'create', 'change', 'delete', 'seal', 'credit'] as const;
 
 export interface BillingSearch {
-  /** Absent: the present one; in the list of invoices, all. */
+  /** Defaults to the current month, or to all months in the invoice list. */
   month?: string | undefined;
-  /** What rows are of: dimensions with commas between, or the key of a label. */
+  /** The grouping of rows: comma-separated dimensions, or a label key. */
   split?: string | undefined;
   organisation?: string | undefined;
   tenant?: string | undefined;
   stream?: string | undefined;
   region?: string | undefined;
-  /** The one in the chart. */
+  /** The meter shown in the chart. */
   meter?: Meter | undefined;
-  /** Of a rate card; absent: as it is. */
+  /** The rate card version. Defaults to the current one. */
   version?: number | undefined;
-  /** The line of an invoice whose frames are shown. */
+  /** The invoice line whose usage frames are shown. */
   line?: number | undefined;
   q?: string | undefined;
   sort?: string | undefined;
-  /** The dialog that is open, and the row that it is about. */
+  /** The open dialog. `row` is the key of the row that it applies to. */
   do?: (typeof DIALOGS)[number] | undefined;
   row?: string | undefined;
 }
 
 export function parseBilling(search: Record<string, unknown>): BillingSearch {
-  const month = text(search.month);
-  const line = positive(search.line);
+  const month = textParam(search.month);
+  const line = positiveIntParam(search.line);
   return {
     month: month !== undefined && isMonth(month) ? month : undefined,
-    split: text(search.split),
-    organisation: text(search.organisation),
-    tenant: text(search.tenant),
-    stream: text(search.stream),
-    region: text(search.region),
-    meter: choice(search.meter, METERS),
-    version: positive(search.version),
+    split: textParam(search.split),
+    organisation: textParam(search.organisation),
+    tenant: textParam(search.tenant),
+    stream: textParam(search.stream),
+    region: textParam(search.region),
+    meter: enumParam(search.meter, METERS),
+    version: positiveIntParam(search.version),
     line: line !== undefined && line < 2 ** 32 ? line : undefined,
-    q: text(search.q),
-    sort: text(search.sort),
-    do: choice(search.do, DIALOGS),
-    row: text(search.row),
+    q: textParam(search.q),
+    sort: textParam(search.sort),
+    do: enumParam(search.do, DIALOGS),
+    row: textParam(search.row),
   };
 }
 
@@ -52,8 +53,8 @@ export const DIMENSIONS = ['organisation', 'tenant', 'stream', 'region', 'princi
 
 export type Dimension = (typeof DIMENSIONS)[number];
 
-/** What usage is split by, in one order; by tenant where the address names nothing. */
+/** Returns the dimensions to group usage by, in canonical order. Defaults to the tenant. */
 export function dimensionsOf(split: string | undefined): Dimension[] {
-  const named = DIMENSIONS.filter((one) => split?.split(',').includes(one));
+  const named = DIMENSIONS.filter((entry) => split?.split(',').includes(entry));
   return named.length > 0 ? named : ['tenant'];
 }

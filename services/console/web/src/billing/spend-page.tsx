@@ -1,36 +1,36 @@
 import { useMemo } from 'react';
 import { ListPanel } from '../access/list-panel';
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { usePages } from '../api/pages';
 import type { CostRow, GetCostResponse } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
 import { ChoiceField } from '../ui/choice-field';
 import type { Column } from '../ui/data-table';
-import { Facts } from '../ui/facts';
-import { Empty, Panel } from '../ui/page';
-import { State } from '../ui/state';
+import { DescriptionList } from '../ui/facts';
+import { EmptyState, Panel } from '../ui/page';
+import { StatusBadge } from '../ui/state';
 import { BillingFrame } from './billing-frame';
 import { DayChart } from './day-chart';
-import { exact, money, perCent } from './decimal';
-import { Metered } from './metered';
-import { heading, METERS } from './meters';
-import { atThisPace, boundsOf } from './months';
-import { Key, LeftOut, Loaded, MonthFilter, OrganisationFilter, Share } from './parts';
-import { BILLING, fresh, GROWING, PAGE_SIZE, useOrganisations } from './reads';
+import { formatMoney, parseDecimal, percentage } from './decimal';
+import { RequireMetering } from './metered';
+import { capitalise, METERS } from './meters';
+import { monthBounds, projectMonthEnd } from './months';
+import { ExclusionList, Loaded, MonthFilter, OptionalName, OrganisationFilter, PercentBar } from './parts';
+import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from './reads';
 import { DIMENSIONS } from './search';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
-type Asked = Record<'month' | 'organisation', string>;
+type Filters = Record<'month' | 'organisation', string>;
 
-/** With it, a label may be called as a dimension is. */
-const LABEL = 'label:';
-const nameOf = (by: string) => (by.startsWith(LABEL) ? `label ${by.slice(LABEL.length)}` : by);
+/** Distinguishes a label key from a dimension with the same name. */
+const LABEL_PREFIX = 'label:';
+const nameOf = (by: string) => (by.startsWith(LABEL_PREFIX) ? `label ${by.slice(LABEL_PREFIX.length)}` : by);
 
-/** What a month costs, and whom. */
+/** Shows a month's costs and their breakdown. */
 export function SpendPage() {
   return (
-    <BillingFrame needs="owns">
-      <Metered>{(metering) => <Spend metering={metering} />}</Metered>
+    <BillingFrame needs="ownsOrganisation">
+      <RequireMetering>{(metering) => <Spend metering={metering} />}</RequireMetering>
     </BillingFrame>
   );
 }
@@ -38,19 +38,23 @@ export function SpendPage() {
 function Spend({ metering }: { metering: Metering }) {
   const {
     search: { month = '', organisation = '', split = 'organisation' },
-    go,
-  } = useAddress();
-  const asked = { month, organisation };
-  const days = useRead(BILLING.getCost, { ...asked, by: 'day', pageSize: PAGE_SIZE }, GROWING);
+    pushSearch,
+  } = useBillingSearch();
+  const requested = { month, organisation };
+  const days = useRpcQuery(
+    BILLING.getCost,
+    { ...requested, by: 'day', pageSize: PAGE_SIZE },
+    USAGE_QUERY_OPTIONS,
+  );
   const keys = useOrganisations()
     .rows.filter(({ name }) => organisation === '' || name === organisation)
-    .flatMap((one) => [one, ...one.tenants])
+    .flatMap((entry) => [entry, ...entry.tenants])
     .flatMap(({ labels }) => Object.keys(labels));
   const splits = new Set([
     ...DIMENSIONS,
     'meter',
     'day',
-    ...['project', ...keys].sort().map((key) => LABEL + key),
+    ...['project', ...keys].sort().map((key) => LABEL_PREFIX + key),
     split,
   ]);
   return (
@@ -61,16 +65,16 @@ function Spend({ metering }: { metering: Metering }) {
         <ChoiceField
           label="Group by"
           value={split}
-          choices={[...splits].map((one) => [one, nameOf(one)])}
-          onChange={(to) => go({ split: to })}
+          choices={[...splits].map((entry) => [entry, nameOf(entry)])}
+          onChange={(to) => pushSearch({ split: to })}
         />
       </div>
-      <Loaded reading={days}>
+      <Loaded query={days}>
         {(cost) => (
           <>
-            <LeftOut lines={cost.leftOut} />
-            <Totals asked={asked} days={cost} metering={metering} />
-            <Rows asked={asked} by={split} totals={cost.totals} />
+            <ExclusionList lines={cost.leftOut} />
+            <Totals requested={requested} days={cost} metering={metering} />
+            <Rows requested={requested} by={split} totals={cost.totals} />
           </>
         )}
       </Loaded>
@@ -78,33 +82,49 @@ function Spend({ metering }: { metering: Metering }) {
   );
 }
 
-function Totals({ asked, days, metering }: { asked: Asked; days: GetCostResponse; metering: Metering }) {
+function Totals({
+  requested,
+  days,
+  metering,
+}: {
+  requested: Filters;
+  days: GetCostResponse;
+  metering: Metering;
+}) {
   const { month, totals, sealed, rows } = days;
-  const isRunning = !sealed && Date.now() < boundsOf(month)[1];
-  const meters = useRead(BILLING.getCost, { ...asked, by: 'meter' }, { ...GROWING, enabled: isRunning });
+  const isRunning = !sealed && Date.now() < monthBounds(month)[1];
+  const meters = useRpcQuery(
+    BILLING.getCost,
+    { ...requested, by: 'meter' },
+    { ...USAGE_QUERY_OPTIONS, enabled: isRunning },
+  );
   const forecast = (currency: string) => {
     if (!isRunning || meters.data === undefined) return undefined;
     const used = meters.data.rows.filter(
       (row) => row.currency === currency && METERS.some((meter) => meter === row.key),
     );
     if (used.length === 0) return undefined;
-    const amount = atThisPace(
+    const amount = projectMonthEnd(
       used.map((row) => row.amount),
       month,
       Number(metering.sinceMs),
       meters.at,
     );
     if (amount === undefined)
-      return <span className="fine">available after 1 day of metering this month</span>;
+      return <span className="muted">available after 1 day of metering this month</span>;
     return (
       <>
-        {money(amount, currency)}{' '}
-        <span className="fine">linear projection, excluding tiers, minimums and credits</span>
+        {formatMoney(amount, currency)}{' '}
+        <span className="muted">linear projection, excluding tiers, minimums and credits</span>
       </>
     );
   };
   if (Object.keys(totals).length === 0) {
-    return <Empty>No costs in {month}. Costs appear once an organisation has a rate card and usage.</Empty>;
+    return (
+      <EmptyState>
+        No costs in {month}. Costs appear once an organisation has a rate card and usage.
+      </EmptyState>
+    );
   }
   return Object.entries(totals)
     .sort()
@@ -112,17 +132,17 @@ function Totals({ asked, days, metering }: { asked: Asked; days: GetCostResponse
       <Panel
         key={currency}
         title={`Spend in ${month} (${currency})`}
-        beside={
+        headerExtra={
           sealed ? (
-            <State tone="good">Fully invoiced</State>
+            <StatusBadge tone="good">Fully invoiced</StatusBadge>
           ) : (
-            <State tone="busy">Includes drafts: may change</State>
+            <StatusBadge tone="busy">Includes drafts: may change</StatusBadge>
           )
         }
       >
-        <Facts
+        <DescriptionList
           rows={[
-            ['Total', <strong key="total">{money(total, currency)}</strong>],
+            ['Total', <strong key="total">{formatMoney(total, currency)}</strong>],
             ['Month-end usage forecast', forecast(currency)],
           ]}
         />
@@ -133,7 +153,10 @@ function Totals({ asked, days, metering }: { asked: Asked; days: GetCostResponse
             new Map(
               rows
                 .filter((row) => row.currency === currency && row.key !== '')
-                .map(({ key, amount }) => [key, { size: exact(amount), text: money(amount, currency) }]),
+                .map(({ key, amount }) => [
+                  key,
+                  { size: parseDecimal(amount), text: formatMoney(amount, currency) },
+                ]),
             )
           }
         />
@@ -142,40 +165,48 @@ function Totals({ asked, days, metering }: { asked: Asked; days: GetCostResponse
 }
 
 const rowKey = ({ key, currency }: CostRow) => `${currency} ${key}`;
-const texts = ({ key, currency }: CostRow) => [key, currency];
+const searchTexts = ({ key, currency }: CostRow) => [key, currency];
 
-function Rows({ asked, by, totals }: { asked: Asked; by: string; totals: GetCostResponse['totals'] }) {
+function Rows({
+  requested,
+  by,
+  totals,
+}: {
+  requested: Filters;
+  by: string;
+  totals: GetCostResponse['totals'];
+}) {
   const {
     search: { q, sort },
-    amend,
-  } = useAddress();
+    replaceSearch,
+  } = useBillingSearch();
   const pages = usePages(
     BILLING.getCost,
-    (pageToken) => ({ ...asked, by, pageSize: PAGE_SIZE, pageToken }),
+    (pageToken) => ({ ...requested, by, pageSize: PAGE_SIZE, pageToken }),
     ({ rows, nextPageToken }) => ({ rows, next: nextPageToken }),
-    { ...GROWING, all: true },
+    { ...USAGE_QUERY_OPTIONS, all: true },
   );
   const columns = useMemo<Column<CostRow>[]>(
     () => [
       {
         id: 'key',
-        header: heading(nameOf(by)),
+        header: capitalise(nameOf(by)),
         sortBy: ({ key }) => key,
-        cell: ({ key }) => <Key name={key} />,
+        cell: ({ key }) => <OptionalName name={key} />,
       },
       {
         id: 'amount',
         header: 'Amount',
         numeric: true,
-        sortBy: ({ amount }) => exact(amount),
-        cell: ({ amount, currency }) => money(amount, currency),
+        sortBy: ({ amount }) => parseDecimal(amount),
+        cell: ({ amount, currency }) => formatMoney(amount, currency),
       },
       {
         id: 'share',
         header: '% of total',
         width: '12rem',
         cell: ({ amount, currency }) => (
-          <Share perCent={perCent(exact(amount), exact(totals[currency] ?? ''))} />
+          <PercentBar percentage={percentage(parseDecimal(amount), parseDecimal(totals[currency] ?? ''))} />
         ),
       },
     ],
@@ -184,14 +215,14 @@ function Rows({ asked, by, totals }: { asked: Asked; by: string; totals: GetCost
   return (
     <ListPanel
       title={`By ${nameOf(by)}`}
-      thing="row"
-      pages={fresh(pages)}
+      itemName="row"
+      pages={withoutPlaceholder(pages)}
       columns={columns}
       rowKey={rowKey}
-      texts={texts}
+      searchTexts={searchTexts}
       search={{ q, sort }}
-      onSearch={amend}
-      none="No costs."
+      onSearch={replaceSearch}
+      emptyText="No costs."
     />
   );
 }

@@ -1,48 +1,62 @@
 import { useMemo } from 'react';
 import { ListPanel } from '../access/list-panel';
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { usePages } from '../api/pages';
 import type { RegionWatermark, UsageAdjustment, UsageRow } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
 import { useTenants } from '../streams/tenants';
-import { span } from '../text/human';
+import { formatDuration } from '../text/human';
 import { ChoiceField } from '../ui/choice-field';
 import { type Column, DataTable } from '../ui/data-table';
-import { Facts } from '../ui/facts';
+import { DescriptionList } from '../ui/facts';
 import { Panel } from '../ui/page';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
-import { useTyping } from '../ui/use-typing';
+import { useDebouncedInput } from '../ui/use-typing';
 import { BillingFrame } from './billing-frame';
 import { DayChart, type DayValue } from './day-chart';
-import { Metered } from './metered';
-import { countOf, heading, METERS, quantity } from './meters';
-import { boundsOf } from './months';
-import { Check, Key, Loaded, MonthFilter, NameChoice, OrganisationFilter, Quantity } from './parts';
-import { BILLING, fresh, GROWING, PAGE_SIZE } from './reads';
+import { RequireMetering } from './metered';
+import { capitalise, formatQuantity, METERS, parseCount } from './meters';
+import { monthBounds } from './months';
+import {
+  Checkbox,
+  Loaded,
+  MonthFilter,
+  NameSelect,
+  OptionalName,
+  OrganisationFilter,
+  Quantity,
+} from './parts';
+import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, withoutPlaceholder } from './reads';
 import { DIMENSIONS, dimensionsOf } from './search';
-import { useAddress } from './use-address';
+import { useBillingSearch } from './use-address';
 
-/** What is asked for; empty: all. */
-type Asked = Record<'month' | 'organisation' | 'tenant' | 'stream' | 'region', string>;
+/** The usage filters. An empty string matches everything. */
+type Filters = Record<'month' | 'organisation' | 'tenant' | 'stream' | 'region', string>;
 
-/** Who has used how much in a month. */
+/** Shows a month's usage and its breakdown. */
 export function UsagePage() {
   return (
     <BillingFrame>
-      <Metered>{(metering, regions) => <Usage metering={metering} regions={regions} />}</Metered>
+      <RequireMetering>
+        {(metering, regions) => <Usage metering={metering} regions={regions} />}
+      </RequireMetering>
     </BillingFrame>
   );
 }
 
 function Usage({ metering, regions }: { metering: Metering; regions: readonly RegionWatermark[] }) {
-  const { search, go, amend } = useAddress();
+  const { search, pushSearch, replaceSearch } = useBillingSearch();
   const { month = '', organisation = '', tenant = '', stream = '', region = '' } = search;
-  const asked = { month, organisation, tenant, stream, region };
-  const whole = useRead(BILLING.getUsage, asked, GROWING);
-  const [typed, setTyped] = useTyping(stream, (to) => amend({ stream: to || undefined }));
-  const [typedTenant, setTypedTenant] = useTyping(tenant, (to) => amend({ tenant: to || undefined }));
+  const requested = { month, organisation, tenant, stream, region };
+  const whole = useRpcQuery(BILLING.getUsage, requested, USAGE_QUERY_OPTIONS);
+  const [inputText, setInputText] = useDebouncedInput(stream, (to) =>
+    replaceSearch({ stream: to || undefined }),
+  );
+  const [typedTenant, setTypedTenant] = useDebouncedInput(tenant, (to) =>
+    replaceSearch({ tenant: to || undefined }),
+  );
   const tenants = useTenants();
   return (
     <>
@@ -52,47 +66,50 @@ function Usage({ metering, regions }: { metering: Metering; regions: readonly Re
         <TextField
           label="Tenant"
           placeholder="all"
-          known={tenants}
+          suggestions={tenants}
           value={typedTenant}
           onChange={setTypedTenant}
         />
-        <TextField label="Stream" placeholder="all" value={typed} onChange={setTyped} />
-        <NameChoice
+        <TextField label="Stream" placeholder="all" value={inputText} onChange={setInputText} />
+        <NameSelect
           label="Region"
-          none="all"
-          names={regions.map((one) => one.region)}
+          emptyText="all"
+          names={regions.map((entry) => entry.region)}
           value={search.region}
-          onChange={(to) => go({ region: to })}
+          onChange={(to) => pushSearch({ region: to })}
         />
       </div>
-      <Loaded reading={whole}>
-        {({ month: shown, rows: [all], sealedThroughMs, adjustments }) => (
+      <Loaded query={whole}>
+        {({ month: shownMonth, rows: [all], sealedThroughMs, adjustments }) => (
           <>
-            <Panel title={`Usage in ${shown}`} beside={<Sealed month={shown} throughMs={sealedThroughMs} />}>
-              <Facts
+            <Panel
+              title={`Usage in ${shownMonth}`}
+              headerExtra={<SealStatus month={shownMonth} throughMs={sealedThroughMs} />}
+            >
+              <DescriptionList
                 rows={METERS.map((meter) => [
-                  heading(meter),
+                  capitalise(meter),
                   <Quantity key={meter} meter={meter} counted={all?.counted[meter]} />,
                 ])}
               />
               {stream === '' ? (
-                <Days asked={asked} />
+                <DailyUsage requested={requested} />
               ) : (
-                <p className="fine">
+                <p className="muted">
                   Daily usage is not available for a single stream. Stream usage is recorded per month.
                 </p>
               )}
             </Panel>
-            <Rows asked={asked} />
+            <Rows requested={requested} />
             {adjustments.length > 0 && <Adjustments adjustments={adjustments} />}
           </>
         )}
       </Loaded>
       <Panel title="Metering status">
-        <Facts
+        <DescriptionList
           rows={[
             ['Metered since', <Time key="since" at={metering.sinceMs} />],
-            ['Window length', span(metering.windowMs)],
+            ['Window length', formatDuration(metering.windowMs)],
             ...regions.map(
               ({ region: name, throughMs }) =>
                 [
@@ -107,10 +124,10 @@ function Usage({ metering, regions }: { metering: Metering; regions: readonly Re
   );
 }
 
-function Sealed({ month, throughMs }: { month: string; throughMs: bigint }) {
-  if (throughMs >= boundsOf(month)[1]) return <State tone="good">All windows sealed</State>;
+function SealStatus({ month, throughMs }: { month: string; throughMs: bigint }) {
+  if (throughMs >= monthBounds(month)[1]) return <StatusBadge tone="good">All windows sealed</StatusBadge>;
   return (
-    <State tone="busy">
+    <StatusBadge tone="busy">
       {throughMs === 0n ? (
         'No windows sealed yet'
       ) : (
@@ -118,19 +135,19 @@ function Sealed({ month, throughMs }: { month: string; throughMs: bigint }) {
           Sealed through <Time at={throughMs} />; later usage may still increase
         </>
       )}
-    </State>
+    </StatusBadge>
   );
 }
 
-function Days({ asked }: { asked: Asked }) {
+function DailyUsage({ requested }: { requested: Filters }) {
   const {
     search: { meter = 'ingress' },
-    amend,
-  } = useAddress();
-  const days = useRead(BILLING.getUsage, { ...asked, by: ['day'] }, GROWING);
+    replaceSearch,
+  } = useBillingSearch();
+  const days = useRpcQuery(BILLING.getUsage, { ...requested, by: ['day'] }, USAGE_QUERY_OPTIONS);
   const valueOfDay = ({ keys: [day = ''], counted }: UsageRow): [string, DayValue] => {
-    const size = countOf(counted[meter]);
-    return [day, { size, text: quantity(meter, size) }];
+    const size = parseCount(counted[meter]);
+    return [day, { size, text: formatQuantity(meter, size) }];
   };
   return (
     <>
@@ -138,13 +155,13 @@ function Days({ asked }: { asked: Asked }) {
         <ChoiceField
           label="Chart metric"
           value={meter}
-          choices={METERS.map((one) => [one, one])}
-          onChange={(to) => amend({ meter: to })}
+          choices={METERS.map((entry) => [entry, entry])}
+          onChange={(to) => replaceSearch({ meter: to })}
         />
       </div>
-      <Loaded reading={days}>
+      <Loaded query={days}>
         {({ month, rows }) => (
-          <DayChart label={heading(meter)} month={month} values={new Map(rows.map(valueOfDay))} />
+          <DayChart label={capitalise(meter)} month={month} values={new Map(rows.map(valueOfDay))} />
         )}
       </Loaded>
     </>
@@ -152,36 +169,36 @@ function Days({ asked }: { asked: Asked }) {
 }
 
 const rowKey = ({ keys }: UsageRow) => JSON.stringify(keys);
-const texts = ({ keys }: UsageRow) => keys;
+const searchTexts = ({ keys }: UsageRow) => keys;
 
-function Rows({ asked }: { asked: Asked }) {
+function Rows({ requested }: { requested: Filters }) {
   const {
     search: { split, q, sort },
-    amend,
-  } = useAddress();
+    replaceSearch,
+  } = useBillingSearch();
   const by = useMemo(() => dimensionsOf(split), [split]);
   const pages = usePages(
     BILLING.getUsage,
-    (pageToken) => ({ ...asked, by, pageSize: PAGE_SIZE, pageToken }),
+    (pageToken) => ({ ...requested, by, pageSize: PAGE_SIZE, pageToken }),
     ({ rows, nextPageToken }) => ({ rows, next: nextPageToken }),
-    { ...GROWING, all: true },
+    { ...USAGE_QUERY_OPTIONS, all: true },
   );
   const columns = useMemo(
     () => [
       ...by.map(
-        (id, at): Column<UsageRow> => ({
+        (id, index): Column<UsageRow> => ({
           id,
-          header: heading(id),
-          sortBy: ({ keys }) => keys[at],
-          cell: ({ keys }) => <Key name={keys[at]} />,
+          header: capitalise(id),
+          sortBy: ({ keys }) => keys[index],
+          cell: ({ keys }) => <OptionalName name={keys[index]} />,
         }),
       ),
       ...METERS.map(
         (id): Column<UsageRow> => ({
           id,
-          header: heading(id),
+          header: capitalise(id),
           numeric: true,
-          sortBy: ({ counted }) => countOf(counted[id]),
+          sortBy: ({ counted }) => parseCount(counted[id]),
           cell: ({ counted }) => <Quantity meter={id} counted={counted[id]} />,
         }),
       ),
@@ -192,38 +209,38 @@ function Rows({ asked }: { asked: Asked }) {
     <>
       <fieldset className="row">
         <legend>Group by</legend>
-        {DIMENSIONS.map((one) => (
-          <Check
-            key={one}
-            isOn={by.includes(one)}
+        {DIMENSIONS.map((entry) => (
+          <Checkbox
+            key={entry}
+            isOn={by.includes(entry)}
             onChange={(isOn) =>
-              amend({
-                split: (isOn ? [...by, one] : by.filter((other) => other !== one)).join(',') || undefined,
+              replaceSearch({
+                split: (isOn ? [...by, entry] : by.filter((other) => other !== entry)).join(',') || undefined,
               })
             }
           >
-            {one}
-          </Check>
+            {entry}
+          </Checkbox>
         ))}
       </fieldset>
       <ListPanel
         title={`By ${by.join(', ')}`}
-        thing="row"
-        pages={fresh(pages)}
+        itemName="row"
+        pages={withoutPlaceholder(pages)}
         columns={columns}
         rowKey={rowKey}
-        texts={texts}
+        searchTexts={searchTexts}
         search={{ q, sort }}
-        onSearch={amend}
-        none="No usage for the tenants that you can view."
+        onSearch={replaceSearch}
+        emptyText="No usage for the tenants that you can view."
       />
     </>
   );
 }
 
-type Numbered = UsageAdjustment & { at: number };
+type IndexedAdjustment = UsageAdjustment & { at: number };
 
-const ADJUSTMENTS: Column<Numbered>[] = [
+const ADJUSTMENTS: Column<IndexedAdjustment>[] = [
   { id: 'window', header: 'Window', cell: ({ windowMs }) => <Time at={windowMs} /> },
   { id: 'booked', header: 'Recorded', cell: ({ bookedMs }) => <Time at={bookedMs} /> },
   { id: 'tenant', header: 'Tenant', cell: ({ tenant }) => tenant },
@@ -239,10 +256,10 @@ const ADJUSTMENTS: Column<Numbered>[] = [
 ];
 
 function Adjustments({ adjustments }: { adjustments: readonly UsageAdjustment[] }) {
-  const rows = useMemo(() => adjustments.map((one, at) => ({ ...one, at })), [adjustments]);
+  const rows = useMemo(() => adjustments.map((entry, index) => ({ ...entry, at: index })), [adjustments]);
   return (
     <Panel title="Adjustments">
-      <p className="fine">
+      <p className="muted">
         Usage that arrived after its window was sealed (latest 100 entries). The totals above include it.
       </p>
       <DataTable

@@ -2,18 +2,18 @@ import { useNavigate, useSearch } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import type { BillingSearch } from './search';
 
-interface Address {
+interface BillingUrlState {
   search: BillingSearch;
-  /** Changes it as a step of its own, which the back button takes back. */
-  go: (to: BillingSearch) => void;
-  /** The same in the place of the last step: for what is typed, or sorted. */
-  amend: (to: BillingSearch) => void;
+  /** Updates the URL and adds a history entry. */
+  pushSearch: (to: BillingSearch) => void;
+  /** Updates the URL without a history entry, for typing and sorting. */
+  replaceSearch: (to: BillingSearch) => void;
   /** Closes the dialog. */
   close: () => void;
 }
 
-/** What the page shows, and how to change that. */
-export function useAddress(): Address {
+/** Returns the Billing search parameters and functions that update them. */
+export function useBillingSearch(): BillingUrlState {
   const search = useSearch({ from: '/billing' });
   const navigate = useNavigate();
   return useMemo(() => {
@@ -24,7 +24,12 @@ export function useAddress(): Address {
         replace,
         resetScroll: false,
       });
-    const go = change(false);
-    return { search, go, amend: change(true), close: () => go({ do: undefined, row: undefined }) };
+    const pushSearch = change(false);
+    return {
+      search,
+      pushSearch,
+      replaceSearch: change(true),
+      close: () => pushSearch({ do: undefined, row: undefined }),
+    };
   }, [search, navigate]);
 }

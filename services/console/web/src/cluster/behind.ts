@@ -1,24 +1,24 @@
-// How far a copy is behind its origin, as far as that is known.
+// Derives a mirror's replication lag and link status for display.
 
 import { type Link, Link_State, type WorldLink, WorldLink_State } from '../gen/meridian/v1/cluster_pb';
-import { counted, span } from '../text/human';
+import { formatDuration, pluralise } from '../text/human';
 import type { Tone } from '../ui/state';
 
-export interface Behind {
-  /** Undefined: not known. */
+export interface ReplicationLag {
+  /** The number of events not yet mirrored, if known. */
   events: bigint | undefined;
   bytes: bigint | undefined;
-  /** How long ago the oldest event that is missing was published. */
+  /** The age of the oldest event that is not yet mirrored. */
   oldestMs: bigint | undefined;
-  /** So many events are missing for certain. */
+  /** A lower bound on the number of events not yet mirrored. */
   atLeast: bigint;
 }
 
-export function behind({
+export function replicationLag({
   link,
   region,
   reportedBy,
-}: Pick<WorldLink, 'link' | 'region' | 'reportedBy'>): Behind {
+}: Pick<WorldLink, 'link' | 'region' | 'reportedBy'>): ReplicationLag {
   const backlog = link?.backlog;
   if (link === undefined || backlog === undefined) {
     return { events: undefined, bytes: undefined, oldestMs: undefined, atLeast: 0n };
@@ -27,29 +27,32 @@ export function behind({
     const oldestMs = backlog.ageUnknown ? undefined : backlog.oldestMs;
     return { events: backlog.events, bytes: backlog.bytes, oldestMs, atLeast: backlog.events };
   }
-  // What an origin says of a silent region is the most that may be missing there, not the least.
+  // An origin's report about an unreachable region is an upper bound, not a lower bound.
   const atLeast = region === reportedBy ? backlog.events : 0n;
   return { events: undefined, bytes: undefined, oldestMs: undefined, atLeast };
 }
 
-/** Whether a backlog is all that is missing. Nodes of version 0.1.0 do not say: theirs may long be wrong where nobody is connected. */
+/**
+ * Whether the backlog is complete. Nodes of version 0.1.0 omit `known`, and their backlog may be stale while
+ * disconnected.
+ */
 function isKnown({ known, state, relay }: Link): boolean {
   const isConnected = state !== Link_State.UNSPECIFIED && state !== Link_State.CONNECTING;
   return known ?? (isConnected && relay === '');
 }
 
 /** `up to date`, `1,204 events behind`, `lag unknown`. */
-export function behindText({ events, atLeast }: Behind): string {
+export function formatReplicationLag({ events, atLeast }: ReplicationLag): string {
   if (events === 0n) return 'up to date';
-  if (events !== undefined) return `${counted(events, 'event')} behind`;
-  return atLeast > 0n ? `at least ${counted(atLeast, 'event')} behind` : 'lag unknown';
+  if (events !== undefined) return `${pluralise(events, 'event')} behind`;
+  return atLeast > 0n ? `at least ${pluralise(atLeast, 'event')} behind` : 'lag unknown';
 }
 
-/** When the backlog will be gone. Undefined: there is none, or nobody can tell. */
-export function goneIn({ caughtUpInMs }: Pick<WorldLink, 'caughtUpInMs'>): string | undefined {
+/** Formats the estimated catch-up time. `undefined` if there is no backlog or no estimate. */
+export function formatCatchUp({ caughtUpInMs }: Pick<WorldLink, 'caughtUpInMs'>): string | undefined {
   return caughtUpInMs === undefined || caughtUpInMs === 0n
     ? undefined
-    : `catches up in ${span(caughtUpInMs)}`;
+    : `catches up in ${formatDuration(caughtUpInMs)}`;
 }
 
 const STATES: Readonly<Record<WorldLink_State, readonly [string, Tone]>> = {
@@ -63,15 +66,14 @@ const STATES: Readonly<Record<WorldLink_State, readonly [string, Tone]>> = {
   [WorldLink_State.UNREACHABLE]: ['unreachable', 'bad'],
 };
 
-/** What a copy says while it looks for its origin. */
-const ON_A_WAY: readonly WorldLink_State[] = [
+/** States that a mirror reports while it tries to reach its origin. */
+const SEEKING_STATES: readonly WorldLink_State[] = [
   WorldLink_State.CONNECTING,
   WorldLink_State.RELAYED,
   WorldLink_State.UNREACHABLE,
 ];
 
-/** A link's state as a word, and how bad it is. A state that is newer than this page is unknown to it. `silent` are the regions
- * that do not answer. */
+/** Returns a link's status label and tone. States newer than this console are shown as unknown. */
 export function linkState(
   {
     origin,
@@ -79,15 +81,15 @@ export function linkState(
     region,
     reportedBy,
   }: Pick<WorldLink, 'state' | 'region' | 'reportedBy'> & Partial<Pick<WorldLink, 'origin'>>,
-  silent: ReadonlySet<string> = new Set(),
+  unreachable: ReadonlySet<string> = new Set(),
 ): { word: string; tone: Tone } {
-  // Whatever its copies say of their way to it: nothing comes.
-  if (origin !== undefined && silent.has(origin) && ON_A_WAY.includes(state)) {
+  // Nothing arrives from an unreachable origin, whichever route the mirror is trying.
+  if (origin !== undefined && unreachable.has(origin) && SEEKING_STATES.includes(state)) {
     return { word: 'origin unreachable', tone: 'unknown' };
   }
-  // The origin speaks for a copy that does not, and cannot say how it is.
-  const isSilent = reportedBy !== '' && reportedBy !== region;
-  if (isSilent && state === WorldLink_State.UNSPECIFIED) return { word: 'not reporting', tone: 'bad' };
+  // The origin reports on behalf of a mirror that is not reporting, and does not know its state.
+  const isUnreachable = reportedBy !== '' && reportedBy !== region;
+  if (isUnreachable && state === WorldLink_State.UNSPECIFIED) return { word: 'not reporting', tone: 'bad' };
   const [word, tone] = STATES[state] ?? STATES[WorldLink_State.UNSPECIFIED];
   return { word, tone };
 }

@@ -1,22 +1,22 @@
-// What a node holds for regions that are away, and what its own region never got, from its metrics.
+// Reads from a node's metrics how much it retains for lagging regions, and how many events its region missed.
 
-import { metrics } from '../node/metrics';
-import { bytes } from '../text/human';
+import { parseMetrics } from '../node/metrics';
+import { formatBytes } from '../text/human';
 
-export interface Held {
-  /** Bytes past their retention that other regions have not read; undefined: the node does not say. */
+export interface RetainedData {
+  /** Bytes past their retention that other regions have not read. `undefined` if not reported. */
   bytes: number | undefined;
-  /** As many as it holds at most. Beyond that the oldest go unread. */
+  /** The maximum bytes retained. Beyond it, the oldest events are deleted unread. */
   limit: number | undefined;
-  /** Events that readers in its region never see. */
+  /** The number of events that consumers in the node's region will never receive. */
   missed: number;
 }
 
-/** From so much on somebody has to do something: as the alert MeridianHoldsTooMuch has it. */
-const NEAR = 0.8;
+/** The same threshold as the MeridianHoldsTooMuch alert. */
+const NEAR_LIMIT_FRACTION = 0.8;
 
-export function heldOf(text: string): Held {
-  const values = new Map(metrics(text).map(({ name, value }) => [name, Number(value)]));
+export function parseRetainedData(text: string): RetainedData {
+  const values = new Map(parseMetrics(text).map(({ name, value }) => [name, Number(value)]));
   return {
     bytes: values.get('meridian_held_bytes'),
     limit: values.get('meridian_held_limit_bytes'),
@@ -24,16 +24,16 @@ export function heldOf(text: string): Held {
   };
 }
 
-/** The part of what a node may hold; 0: it holds nothing. */
-export function heldPart({ bytes: size = 0, limit = 0 }: Held): number {
+/** Returns the retained bytes as a fraction of the limit. */
+export function retainedFraction({ bytes: size = 0, limit = 0 }: RetainedData): number {
   return size === 0 ? 0 : limit === 0 ? 1 : size / limit;
 }
 
-export function isNearLimit(held: Held): boolean {
-  return heldPart(held) > NEAR;
+export function isNearLimit(held: RetainedData): boolean {
+  return retainedFraction(held) > NEAR_LIMIT_FRACTION;
 }
 
 /** `8.2 GiB of 10.0 GiB limit`. */
-export function heldText({ bytes: size = 0, limit }: Held): string {
-  return limit === undefined ? bytes(size) : `${bytes(size)} of ${bytes(limit)} limit`;
+export function formatRetained({ bytes: size = 0, limit }: RetainedData): string {
+  return limit === undefined ? formatBytes(size) : `${formatBytes(size)} of ${formatBytes(limit)} limit`;
 }

@@ -1,16 +1,18 @@
 import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { GetWorldResponseSchema } from '../gen/meridian/v1/cluster_pb';
-import { HOUR, merge, parts, toAsk } from './history';
+import { bucketMaxima, HOUR_MS, historyMsToRequest, mergeOverview } from './history';
 
-/** An answer at a second of the clock, with samples of these seconds and as many events as their number. */
-function answer(second: number, told: number[]) {
-  const history = told.map((at) => ({ atMs: BigInt(at * 1000), atRiskEvents: BigInt(at) }));
+/**
+ * Builds a response at `second`, with samples at the given seconds. A sample's event count equals its second.
+ */
+function response(second: number, received: number[]) {
+  const history = received.map((at) => ({ atMs: BigInt(at * 1000), atRiskEvents: BigInt(at) }));
   const links = [
     {
       origin: 'us',
       region: 'eu',
-      history: told.map((at) => ({ atMs: BigInt(at * 1000), events: BigInt(at) })),
+      history: received.map((at) => ({ atMs: BigInt(at * 1000), events: BigInt(at) })),
     },
   ];
   return create(GetWorldResponseSchema, {
@@ -20,44 +22,44 @@ function answer(second: number, told: number[]) {
   });
 }
 
-test('the hour is asked for once, then what is missing of it', () => {
-  expect(toAsk(undefined)).toBe(HOUR);
-  let world = merge(undefined, answer(10_000, [9990, 9995]), HOUR);
-  expect(toAsk(world)).toBe(0);
-  world = merge(world, answer(10_005, []), 0);
-  expect(toAsk(world)).toBe(0);
+test('requests the full hour once, then only the missing part', () => {
+  expect(historyMsToRequest(undefined)).toBe(HOUR_MS);
+  let world = mergeOverview(undefined, response(10_000, [9990, 9995]), HOUR_MS);
+  expect(historyMsToRequest(world)).toBe(0);
+  world = mergeOverview(world, response(10_005, []), 0);
+  expect(historyMsToRequest(world)).toBe(0);
   expect(world.regions.get('us')).toHaveLength(2);
-  world = merge(world, answer(10_010, []), 0);
-  expect(toAsk(world)).toBeGreaterThan(10_000);
-  world = merge(world, answer(10_011, [9995, 10_010]), toAsk(world));
-  expect(toAsk(world)).toBe(0);
+  world = mergeOverview(world, response(10_010, []), 0);
+  expect(historyMsToRequest(world)).toBeGreaterThan(10_000);
+  world = mergeOverview(world, response(10_011, [9995, 10_010]), historyMsToRequest(world));
+  expect(historyMsToRequest(world)).toBe(0);
   expect(world.regions.get('us')?.map(({ atMs }) => Number(atMs) / 1000)).toEqual([9990, 9995, 10_010]);
   expect(world.links.get('us/eu')).toHaveLength(3);
 });
 
-test('what is older than an hour is forgotten, and after a long silence the rest is asked for', () => {
-  const before = merge(undefined, answer(10_000, [9000]), HOUR);
-  const after = merge(before, answer(13_000, []), 0);
-  expect(toAsk(after)).toBeGreaterThanOrEqual(3_000_000);
+test('drops samples older than an hour and backfills after a pause', () => {
+  const before = mergeOverview(undefined, response(10_000, [9000]), HOUR_MS);
+  const after = mergeOverview(before, response(13_000, []), 0);
+  expect(historyMsToRequest(after)).toBeGreaterThanOrEqual(3_000_000);
   expect(
-    merge(after, answer(13_001, [13_000]), toAsk(after))
+    mergeOverview(after, response(13_001, [13_000]), historyMsToRequest(after))
       .regions.get('us')
       ?.map(({ atRiskEvents }) => atRiskEvents),
   ).toEqual([13_000n]);
 });
 
-test('a clock that was set back begins anew', () => {
-  const before = merge(undefined, answer(10_000, [9999]), HOUR);
-  const after = merge(before, answer(5000, []), 0);
-  expect(toAsk(after)).toBe(HOUR);
+test('restarts the history when the clock goes back', () => {
+  const before = mergeOverview(undefined, response(10_000, [9999]), HOUR_MS);
+  const after = mergeOverview(before, response(5000, []), 0);
+  expect(historyMsToRequest(after)).toBe(HOUR_MS);
   expect(
-    merge(after, answer(5001, [4999]), HOUR)
+    mergeOverview(after, response(5001, [4999]), HOUR_MS)
       .regions.get('us')
       ?.map(({ atRiskEvents }) => atRiskEvents),
   ).toEqual([4999n]);
 });
 
-test('an hour in parts has the largest of each, and holes', () => {
+test('buckets hold their maximum, and empty buckets stay undefined', () => {
   const samples = [1, 2, 3599].map((second) => ({ atMs: BigInt(second * 1000), value: second }));
-  expect(parts(samples, HOUR, 4, ({ value }) => value)).toEqual([2, undefined, undefined, 3599]);
+  expect(bucketMaxima(samples, HOUR_MS, 4, ({ value }) => value)).toEqual([2, undefined, undefined, 3599]);
 });

@@ -1,23 +1,23 @@
-// The last hour: what each answer told of it is kept, and put together.
+// Accumulates the last hour of samples from successive overview responses.
 
 import type { GetWorldResponse, LinkSample, RegionSample } from '../gen/meridian/v1/cluster_pb';
 
-export const HOUR = 3_600_000;
-/** How often the past is asked for; between, only the present. */
-const EVERY = 10_000;
-/** Asked for once more than is missing: samples of far regions come late. */
-const SLACK = 15_000;
+export const HOUR_MS = 3_600_000;
+/** The interval between requests for history. Requests in between fetch only the current state. */
+const HISTORY_INTERVAL_MS = 10_000;
+/** Extra history to request, because samples from remote regions arrive late. */
+const OVERLAP_MS = 15_000;
 
-/** The last answer, and an hour of what was told. */
-export interface World {
+/** The latest response and one hour of samples. */
+export interface Overview {
   now: GetWorldResponse;
-  /** By the answering node's clock. */
+  /** The current time by the responding node's clock. */
   nowMs: number;
-  /** Until when the past is known. */
-  toldMs: number;
-  /** By a region's name, oldest first. */
+  /** The time up to which history has been fetched. */
+  historyEndMs: number;
+  /** Samples by region name, oldest first. */
   regions: ReadonlyMap<string, readonly RegionSample[]>;
-  /** By `linkKey`, oldest first. */
+  /** Samples by `linkKey`, oldest first. */
   links: ReadonlyMap<string, readonly LinkSample[]>;
 }
 
@@ -25,61 +25,72 @@ export function linkKey({ origin, region }: { origin: string; region: string }):
   return `${origin}/${region}`;
 }
 
-/** How many milliseconds of the past the next call asks for. */
-export function toAsk(before: World | undefined): number {
-  if (before === undefined) return HOUR;
-  const missing = before.nowMs - before.toldMs;
-  if (missing < 0) return HOUR;
-  return missing < EVERY ? 0 : Math.min(HOUR, missing + SLACK);
+export function historyMsToRequest(before: Overview | undefined): number {
+  if (before === undefined) return HOUR_MS;
+  const missing = before.nowMs - before.historyEndMs;
+  if (missing < 0) return HOUR_MS;
+  return missing < HISTORY_INTERVAL_MS ? 0 : Math.min(HOUR_MS, missing + OVERLAP_MS);
 }
 
-/** The world after an answer to a call that asked for so much of the past. */
-export function merge(before: World | undefined, now: GetWorldResponse, asked: number): World {
+/**
+ * Merges a response into the overview. `requested` is the history that the call asked for, in milliseconds.
+ */
+export function mergeOverview(
+  before: Overview | undefined,
+  now: GetWorldResponse,
+  requested: number,
+): Overview {
   const nowMs = Number(now.atMs);
-  const isTold = asked > 0 || before === undefined;
-  const from = nowMs - HOUR;
+  const hasHistory = requested > 0 || before === undefined;
+  const from = nowMs - HOUR_MS;
   const regions = now.regions.map((region) => {
     const known = before?.regions.get(region.name) ?? [];
-    return [region.name, isTold ? joined(known, region.history, from, nowMs) : known] as const;
+    return [region.name, hasHistory ? mergeSamples(known, region.history, from, nowMs) : known] as const;
   });
   const links = now.links.map((link) => {
     const known = before?.links.get(linkKey(link)) ?? [];
-    return [linkKey(link), isTold ? joined(known, link.history, from, nowMs) : known] as const;
+    return [linkKey(link), hasHistory ? mergeSamples(known, link.history, from, nowMs) : known] as const;
   });
   return {
     now,
     nowMs,
-    toldMs: isTold ? nowMs : before.toldMs,
+    historyEndMs: hasHistory ? nowMs : before.historyEndMs,
     regions: new Map(regions),
     links: new Map(links),
   };
 }
 
-/** Both in the order of time; of the same moment what was told later counts. */
-function joined<Sample extends { atMs: bigint }>(
+/** Merges samples in time order. For equal timestamps, the newly received sample wins. */
+function mergeSamples<Sample extends { atMs: bigint }>(
   known: readonly Sample[],
-  told: readonly Sample[],
+  received: readonly Sample[],
   from: number,
   until: number,
 ): Sample[] {
-  const byTime = new Map([...known, ...told].map((sample) => [sample.atMs, sample]));
-  // Samples from the future are of before a clock was set back.
-  const isOfTheHour = ({ atMs }: Sample) => Number(atMs) >= from && Number(atMs) <= until + SLACK;
-  return [...byTime.values()].filter(isOfTheHour).sort((a, b) => Number(a.atMs - b.atMs));
+  const byTime = new Map([...known, ...received].map((sample) => [sample.atMs, sample]));
+  // Samples in the future were taken before a clock was set back.
+  const isInLastHour = ({ atMs }: Sample) => Number(atMs) >= from && Number(atMs) <= until + OVERLAP_MS;
+  return [...byTime.values()].filter(isInLastHour).sort((a, b) => Number(a.atMs - b.atMs));
 }
 
-/** The largest value of each of `count` equal parts of the hour until `until`; undefined where nothing is known. */
-export function parts<Sample extends { atMs: bigint }>(
+/**
+ * Splits the hour before `until` into `count` buckets and returns the maximum of each, or `undefined` for an
+ * empty one.
+ */
+export function bucketMaxima<Sample extends { atMs: bigint }>(
   samples: readonly Sample[],
   until: number,
   count: number,
   value: (sample: Sample) => number | undefined,
 ): (number | undefined)[] {
-  const found: (number | undefined)[] = Array.from({ length: count }, () => undefined);
+  const results: (number | undefined)[] = Array.from({ length: count }, () => undefined);
   for (const sample of samples) {
-    const part = Math.min(count - 1, Math.floor(((Number(sample.atMs) - (until - HOUR)) / HOUR) * count));
+    const part = Math.min(
+      count - 1,
+      Math.floor(((Number(sample.atMs) - (until - HOUR_MS)) / HOUR_MS) * count),
+    );
     const here = value(sample);
-    if (part >= 0 && here !== undefined) found[part] = Math.max(here, found[part] ?? 0);
+    if (part >= 0 && here !== undefined) results[part] = Math.max(here, results[part] ?? 0);
   }
-  return found;
+  return results;
 }

@@ -1,50 +1,52 @@
-// What would be lost if a region were lost now, in words.
+// Describes the data that would be lost if a region failed now.
 
 import type { AtRisk, WorldRegion } from '../gen/meridian/v1/cluster_pb';
-import { bytes, counted, span } from '../text/human';
+import { formatBytes, formatDuration, pluralise } from '../text/human';
 import type { Tone } from '../ui/state';
 
-/** Events that nobody else has for longer than this are not just on their way. */
-const ON_ITS_WAY_MS = 10_000n;
+/** Events that stay unmirrored for longer than this are considered late. */
+const MAX_IN_FLIGHT_MS = 10_000n;
 
-export interface Loss {
+export interface DataAtRisk {
   tone: Tone;
   /** `1,204 events`, `0 events`, `unknown`. */
-  what: string;
-  /** `1.2 MiB, oldest published 3.4 s ago`, and what is not known. Empty: there is no more to say. */
-  more: string;
+  summary: string;
+  /** For example `1.2 MiB, oldest published 3.4 s ago`, followed by any unknowns. May be empty. */
+  details: string;
 }
 
-/** Whether what is shown of a region is its last word, not its present one. */
-export function isSilent({ unreachable, ageMs }: Pick<WorldRegion, 'unreachable' | 'ageMs'>): boolean {
+/** Whether the region is not responding, so that its data comes from an earlier report. */
+export function isUnreachable({ unreachable, ageMs }: Pick<WorldRegion, 'unreachable' | 'ageMs'>): boolean {
   return unreachable !== '' || ageMs === undefined;
 }
 
-/** Of a region that is silent nobody knows: it may have taken more since, and may be lost already. */
-export function lossOf(region: Pick<WorldRegion, 'unreachable' | 'ageMs' | 'atRisk'>): Loss {
-  const last = loss(region.atRisk);
-  if (!isSilent(region)) return last;
+/** The risk of an unreachable region is unknown: it may have accepted more events, or already be lost. */
+export function regionDataAtRisk(region: Pick<WorldRegion, 'unreachable' | 'ageMs' | 'atRisk'>): DataAtRisk {
+  const last = dataAtRisk(region.atRisk);
+  if (!isUnreachable(region)) return last;
   const ago =
     region.ageMs === undefined || region.atRisk === undefined
       ? ''
-      : `last report: ${last.what}, ${span(region.ageMs)} ago`;
-  return { tone: last.tone === 'bad' ? 'bad' : 'unknown', what: 'unknown', more: ago };
+      : `last report: ${last.summary}, ${formatDuration(region.ageMs)} ago`;
+  return { tone: last.tone === 'bad' ? 'bad' : 'unknown', summary: 'unknown', details: ago };
 }
 
-export function loss(risk: AtRisk | undefined): Loss {
-  if (risk === undefined) return { tone: 'unknown', what: 'unknown', more: '' };
+export function dataAtRisk(risk: AtRisk | undefined): DataAtRisk {
+  if (risk === undefined) return { tone: 'unknown', summary: 'unknown', details: '' };
   const { events, unknownShards } = risk;
-  const untold = unknownShards === 0 ? '' : `no data for ${counted(unknownShards, 'shard')}`;
+  const unknownShardsNote = unknownShards === 0 ? '' : `no data for ${pluralise(unknownShards, 'shard')}`;
   if (events === 0n) {
     return unknownShards === 0
-      ? { tone: 'good', what: '0 events', more: '' }
-      : { tone: 'unknown', what: 'unknown', more: `no data for ${counted(unknownShards, 'shard')}` };
+      ? { tone: 'good', summary: '0 events', details: '' }
+      : { tone: 'unknown', summary: 'unknown', details: `no data for ${pluralise(unknownShards, 'shard')}` };
   }
-  const oldest = risk.ageUnknown ? 'age unknown' : `oldest published ${span(risk.oldestMs)} ago`;
-  const isLate = risk.ageUnknown || risk.oldestMs > ON_ITS_WAY_MS;
+  const oldest = risk.ageUnknown ? 'age unknown' : `oldest published ${formatDuration(risk.oldestMs)} ago`;
+  const isLate = risk.ageUnknown || risk.oldestMs > MAX_IN_FLIGHT_MS;
   return {
     tone: isLate ? 'bad' : 'busy',
-    what: counted(events, 'event'),
-    more: [`${bytes(risk.bytes)}, ${oldest}`, untold].filter((part) => part !== '').join('; '),
+    summary: pluralise(events, 'event'),
+    details: [`${formatBytes(risk.bytes)}, ${oldest}`, unknownShardsNote]
+      .filter((part) => part !== '')
+      .join('; '),
   };
 }

@@ -1,14 +1,14 @@
 import { Link } from '@tanstack/react-router';
-import { counted } from '../text/human';
-import { State } from '../ui/state';
+import { pluralise } from '../text/human';
+import { StatusBadge } from '../ui/state';
 
-/** Says that readers in a region never see some events, and leads to which. */
+/** A warning that a region missed events, linked to the list of gaps. */
 export function MissedLink({ region, events }: { region: string; events: number }) {
   return (
-    <State tone="bad">
+    <StatusBadge tone="bad">
       <Link to="/streams/gaps" search={{ region }}>
-        {counted(events, 'event')} missed
+        {pluralise(events, 'event')} missed
       </Link>
-    </State>
+    </StatusBadge>
   );
 }

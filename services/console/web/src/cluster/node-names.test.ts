@@ -1,9 +1,9 @@
 import { expect, test } from 'vitest';
-import { atStart, foundersOf, listed, nodeNames } from './node-names';
+import { atSentenceStart, formatList, foundersOf, nodeNames } from './node-names';
 
 const node = (id: number, endpoint: string, region = 'us') => ({ id, region, endpoint });
 
-test('machines are called by as little as tells them apart, as the commands call them', () => {
+test('uses the shortest unique host name, as the CLI does', () => {
   const name = nodeNames(
     [
       node(1, 'http://a.us.example:7401'),
@@ -34,7 +34,7 @@ test('machines are called by as little as tells them apart, as the commands call
   ]);
 });
 
-test('nodes of a world on one machine keep the names of its table, whoever has left it', () => {
+test('keeps the names of a local cluster after a node leaves', () => {
   const founders = foundersOf(
     '[[cluster.nodes]]\nid = 1\nregion = "us"\n[[cluster.nodes]]\nid = 2\nregion = "us"\n[[cluster.nodes]]\nid = 3\nregion = "eu"\n',
   );
@@ -43,11 +43,11 @@ test('nodes of a world on one machine keep the names of its table, whoever has l
   expect([2, 3, 4].map(name)).toEqual(['us-2', 'eu-1', 'node 4']);
 });
 
-test('names stand in sentences', () => {
-  expect([atStart('us-1'), atStart('node 3'), listed(['a']), listed(['a', 'b', 'c'])]).toEqual([
-    'us-1',
-    'Node 3',
-    'a',
-    'a, b and c',
-  ]);
+test('formats names for use in sentences', () => {
+  expect([
+    atSentenceStart('us-1'),
+    atSentenceStart('node 3'),
+    formatList(['a']),
+    formatList(['a', 'b', 'c']),
+  ]).toEqual(['us-1', 'Node 3', 'a', 'a, b and c']);
 });

@@ -1,15 +1,15 @@
-// A node's state in a word, as `meridian node list` has it.
+// A node's state, as `meridian node list` shows it.
 
 import type { Node } from '../gen/meridian/v1/cluster_pb';
 import type { Tone } from '../ui/state';
 
 export type NodeState = 'joining' | 'not joined' | 'cut off' | 'dead' | 'draining' | 'live' | 'unknown';
 
-type Said = Pick<Node, 'joining' | 'joined' | 'live' | 'draining' | 'cutOff'>;
+type NodeFlags = Pick<Node, 'joining' | 'joined' | 'live' | 'draining' | 'cutOff'>;
 
-export function nodeState({ joining, joined, live, draining, cutOff }: Said): NodeState {
+export function nodeState({ joining, joined: mergeSamples, live, draining, cutOff }: NodeFlags): NodeState {
   if (joining) return 'joining';
-  if (joined === false) return 'not joined';
+  if (mergeSamples === false) return 'not joined';
   if (cutOff) return 'cut off';
   if (live === false) return 'dead';
   if (draining === true) return 'draining';
@@ -26,8 +26,8 @@ export const NODE_TONES: Readonly<Record<NodeState, Tone>> = {
   unknown: 'unknown',
 };
 
-/** The node of a region that is asked for it: one that lives, and not the one that it is about if another can. */
-export function spokesman(nodes: readonly Node[], region: string, about?: number): number | undefined {
+/** Picks the node to send a region's request to: a live one, and other than `about` if possible. */
+export function pickRegionNode(nodes: readonly Node[], region: string, about?: number): number | undefined {
   const own = nodes.filter((node) => node.region === region);
   const alive = own.filter((node) => node.live !== false && node.joined !== false);
   return (alive.find((node) => node.id !== about) ?? alive[0] ?? own[0])?.id;

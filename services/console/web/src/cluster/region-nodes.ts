@@ -1,14 +1,14 @@
-// Whom to ask in each region.
+// Lists the nodes to query in each region.
 
 import type { GetTopologyResponse } from '../gen/meridian/v1/cluster_pb';
 
-/** The nodes of one region, those first that are the likeliest to answer. */
+/** The nodes of one region, those most likely to respond first. */
 export interface RegionNodes {
   region: string;
   nodes: readonly number[];
 }
 
-/** By region, those nodes first that are heard of. */
+/** Groups joined nodes by region, live nodes first. */
 export function regionNodes({
   regions,
   nodes,

@@ -1,4 +1,4 @@
-// The same question to every region: each knows only what it holds itself.
+// A hook that sends one query to every region, for data that each region knows only locally.
 
 import type { Transport } from '@connectrpc/connect';
 import { type UseQueryResult, useQueries } from '@tanstack/react-query';
@@ -6,98 +6,97 @@ import { useCallback, useMemo } from 'react';
 import { useBackend } from '../api/backend';
 import type { CallOptions } from '../api/calls';
 import { useSession } from '../api/session';
-import { explain, isFinal, type Trouble } from '../api/trouble';
+import { type ApiError, isPermanentError, toApiError } from '../api/trouble';
 import { type RegionNodes, regionNodes } from './region-nodes';
 import { useTopology } from './use-topology';
 
-/** A node that says nothing for so long is passed over. */
-const PATIENCE_MS = 5000;
+/** A node that does not respond within this time is skipped. */
+const TIMEOUT_MS = 5000;
 
-export interface Regions<T> {
-  /** What each region said last, if it ever answered. */
+export interface RegionResults<T> {
+  /** The last response of each region that has ever responded. */
   answers: readonly { region: string; data: T }[];
-  /** Regions that do not answer now. */
-  silent: readonly string[];
-  /** When the newest answer came; 0: never. */
+  /** Regions whose last request failed. */
+  unreachable: readonly string[];
+  /** The arrival time of the newest response, or 0. */
   at: number;
-  /** Why there is no answer at all. */
-  trouble: Trouble | undefined;
-  /** No region has answered or failed yet. */
+  /** Set only if no region has responded. */
+  apiError: ApiError | undefined;
+  /** Whether no region has responded or failed yet. */
   isLoading: boolean;
-  /** Every region has answered or failed, and none is being asked. */
+  /** Whether every region has responded or failed, and no request is in flight. */
   isSettled: boolean;
-  again: () => void;
+  refetch: () => void;
 }
 
-/** Puts one question to a node. */
-export type Ask<T> = (transport: Transport, options: CallOptions) => Promise<T>;
+/** Sends one request to a node. */
+export type NodeRequest<T> = (transport: Transport, options: CallOptions) => Promise<T>;
 
 interface EachRegionOptions {
-  /** Ask again after so many milliseconds. */
-  every?: number | undefined;
+  refetchIntervalMs?: number | undefined;
   enabled?: boolean | undefined;
 }
 
-/** `key` says all that the question depends on. */
+/** `key` is the cache key, and must include every input of the request. */
 export function useEachRegion<T>(
   key: readonly string[],
-  ask: Ask<T>,
-  { every, enabled = true }: EachRegionOptions,
-): Regions<T> {
+  request: NodeRequest<T>,
+  { refetchIntervalMs, enabled = true }: EachRegionOptions,
+): RegionResults<T> {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
+  const { isAuthenticated } = useSession();
   const topology = useTopology();
   const regions = useMemo(
     () => (topology.data === undefined ? [] : regionNodes(topology.data)),
     [topology.data],
   );
   const gathered = useCallback((results: UseQueryResult<T>[]) => gather(regions, results), [regions]);
-  const found = useQueries({
+  const results = useQueries({
     queries: regions.map((of) => ({
       queryKey: ['each region', ...key, of.region],
-      queryFn: ({ signal }: { signal: AbortSignal }) => firstAnswer(transport, of, ask, signal),
-      enabled: enabled && mayAsk,
+      queryFn: ({ signal }: { signal: AbortSignal }) => firstResponse(transport, of, request, signal),
+      enabled: enabled && isAuthenticated,
       refetchInterval: ({ state }: { state: { error: Error | null } }) =>
-        isFinal(state.error) ? false : (every ?? false),
+        isPermanentError(state.error) ? false : (refetchIntervalMs ?? false),
     })),
     combine: gathered,
   });
-  return topology.data === undefined ? { ...found, trouble: topology.trouble } : found;
+  return topology.data === undefined ? { ...results, apiError: topology.apiError } : results;
 }
 
-/** Asks the nodes of a region in turn until one answers. */
-async function firstAnswer<T>(
+/** Tries a region's nodes in order until one responds. */
+async function firstResponse<T>(
   transport: Transport,
   { region, nodes }: RegionNodes,
-  ask: Ask<T>,
+  request: NodeRequest<T>,
   signal: AbortSignal,
 ): Promise<T> {
-  let failed: unknown = new Error(`region ${region} has no known nodes`);
+  let lastError: unknown = new Error(`region ${region} has no known nodes`);
   for (const node of nodes) {
     try {
-      return await ask(transport, { node, signal, timeoutMs: PATIENCE_MS });
+      return await request(transport, { node, signal, timeoutMs: TIMEOUT_MS });
     } catch (error) {
-      if (signal.aborted || isFinal(error)) throw error;
-      failed = error;
+      if (signal.aborted || isPermanentError(error)) throw error;
+      lastError = error;
     }
   }
-  throw failed;
+  throw lastError;
 }
 
-function gather<T>(regions: readonly RegionNodes[], results: readonly UseQueryResult<T>[]): Regions<T> {
-  const answers = regions.flatMap(({ region }, at) => {
-    const data = results[at]?.data;
+function gather<T>(regions: readonly RegionNodes[], results: readonly UseQueryResult<T>[]): RegionResults<T> {
+  const responses = regions.flatMap(({ region }, index) => {
+    const data = results[index]?.data;
     return data === undefined ? [] : [{ region, data }];
   });
-  const failed = results.find(({ error }) => error !== null)?.error;
+  const lastError = results.find(({ error }) => error !== null)?.error;
   return {
-    answers,
-    silent: regions.filter((_, at) => results[at]?.isError).map(({ region }) => region),
+    answers: responses,
+    unreachable: regions.filter((_, index) => results[index]?.isError).map(({ region }) => region),
     at: Math.max(0, ...results.map(({ dataUpdatedAt }) => dataUpdatedAt)),
-    trouble: answers.length > 0 || failed == null ? undefined : explain(failed),
-    isLoading: answers.length === 0 && failed == null,
+    apiError: responses.length > 0 || lastError == null ? undefined : toApiError(lastError),
+    isLoading: responses.length === 0 && lastError == null,
     isSettled: results.length > 0 && results.every(({ isPending, isFetching }) => !isPending && !isFetching),
-    again: () => {
+    refetch: () => {
       for (const result of results) void result.refetch();
     },
   };

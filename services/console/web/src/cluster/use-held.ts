@@ -2,29 +2,31 @@ import { useQueries } from '@tanstack/react-query';
 import { useBackend } from '../api/backend';
 import { call } from '../api/calls';
 import { useSession } from '../api/session';
-import { isFinal } from '../api/trouble';
+import { isPermanentError } from '../api/trouble';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
-import { type Held, heldOf } from './held';
+import { parseRetainedData, type RetainedData } from './held';
 
-const EVERY = 15_000;
+const POLL_INTERVAL_MS = 15_000;
 
-/** What these nodes say of it, by their numbers. Who does not answer is left out. */
-export function useHeld(nodes: readonly number[]): ReadonlyMap<number, Held> {
+/** Returns the retained data by node ID, omitting nodes that do not respond. */
+export function useRetainedData(nodes: readonly number[]): ReadonlyMap<number, RetainedData> {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
-  const answers = useQueries({
+  const { isAuthenticated } = useSession();
+  const responses = useQueries({
     queries: nodes.map((node) => ({
       queryKey: ['held', node],
       queryFn: async ({ signal }: { signal: AbortSignal }) =>
-        heldOf((await call(transport, ClusterService.method.getNode, {}, { node, signal })).metrics),
-      enabled: mayAsk,
+        parseRetainedData(
+          (await call(transport, ClusterService.method.getNode, {}, { node, signal })).metrics,
+        ),
+      enabled: isAuthenticated,
       refetchInterval: ({ state }: { state: { error: Error | null } }) =>
-        isFinal(state.error) ? false : EVERY,
+        isPermanentError(state.error) ? false : POLL_INTERVAL_MS,
     })),
   });
   return new Map(
-    answers.flatMap(({ data, isError }, at) => {
-      const node = nodes[at];
+    responses.flatMap(({ data, isError }, index) => {
+      const node = nodes[index];
       return data === undefined || isError || node === undefined ? [] : [[node, data] as const];
     }),
   );

@@ -1,13 +1,14 @@
 import { useMemo } from 'react';
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { foundersOf, isLocal, type NodeNames, nodeNames } from './node-names';
 
-/** Numbers until more is known. */
+/** Returns the naming function for nodes. It uses node IDs until the topology has loaded. */
 export function useNodeNames(): NodeNames {
-  const topology = useRead(ClusterService.method.getTopology, {}, { every: 30_000 }).data;
-  // Only there do names come from the settings that the world was made with.
+  const topology = useRpcQuery(ClusterService.method.getTopology, {}, { refetchIntervalMs: 30_000 }).data;
+  // Only a local cluster takes its names from the configuration.
   const isOnOneMachine = topology?.nodes.some(({ endpoint }) => isLocal(endpoint)) ?? false;
-  const toml = useRead(ClusterService.method.getNode, {}, { enabled: isOnOneMachine }).data?.configuration;
+  const toml = useRpcQuery(ClusterService.method.getNode, {}, { enabled: isOnOneMachine }).data
+    ?.configuration;
   return useMemo(() => nodeNames(topology?.nodes ?? [], foundersOf(toml ?? '')), [topology, toml]);
 }

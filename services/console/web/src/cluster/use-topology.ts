@@ -1,7 +1,7 @@
-import { type Reading, useRead } from '../api/calls';
+import { type QueryResult, useRpcQuery } from '../api/calls';
 import { ClusterService, type GetTopologyResponse } from '../gen/meridian/v1/cluster_pb';
 
-/** Which regions and nodes there are. */
-export function useTopology(): Reading<GetTopologyResponse> {
-  return useRead(ClusterService.method.getTopology, {}, { every: 30_000 });
+/** Polls the cluster's regions and nodes. */
+export function useTopology(): QueryResult<GetTopologyResponse> {
+  return useRpcQuery(ClusterService.method.getTopology, {}, { refetchIntervalMs: 30_000 });
 }

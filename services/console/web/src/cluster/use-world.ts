@@ -1,31 +1,31 @@
-// The world as it is, read each second by whichever pages show it.
+// Polls the cluster overview every second. All pages that show it share one query.
 
 import { useQuery, useQueryClient } from '@tanstack/react-query';
 import { useBackend } from '../api/backend';
-import { call, type Reading, reading } from '../api/calls';
+import { call, type QueryResult, toQueryResult } from '../api/calls';
 import { useSession } from '../api/session';
-import { isFinal } from '../api/trouble';
+import { isPermanentError } from '../api/trouble';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
-import { merge, toAsk, type World } from './history';
+import { historyMsToRequest, mergeOverview, type Overview } from './history';
 
 const KEY = ['world'];
-const EVERY = 1000;
+const POLL_INTERVAL_MS = 1000;
 
-export function useWorld(): Reading<World> {
+export function useOverview(): QueryResult<Overview> {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
+  const { isAuthenticated } = useSession();
   const cache = useQueryClient();
-  const query = useQuery<World>({
+  const query = useQuery<Overview>({
     queryKey: KEY,
     queryFn: async ({ signal }) => {
-      const before = cache.getQueryData<World>(KEY);
-      const asked = toAsk(before);
-      const input = { historyMs: BigInt(asked) };
+      const before = cache.getQueryData<Overview>(KEY);
+      const requested = historyMsToRequest(before);
+      const input = { historyMs: BigInt(requested) };
       const now = await call(transport, ClusterService.method.getWorld, input, { signal, timeoutMs: 5000 });
-      return merge(before, now, asked);
+      return mergeOverview(before, now, requested);
     },
-    enabled: mayAsk,
-    refetchInterval: ({ state }) => (isFinal(state.error) ? false : EVERY),
+    enabled: isAuthenticated,
+    refetchInterval: ({ state }) => (isPermanentError(state.error) ? false : POLL_INTERVAL_MS),
   });
-  return reading(query);
+  return toQueryResult(query);
 }

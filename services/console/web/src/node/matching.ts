@@ -1,6 +1,6 @@
-/** Whether each word of a search is somewhere in the texts, whatever the case. */
-export function matches(search: string | undefined, texts: readonly string[]): boolean {
-  const all = texts.join(' ').toLowerCase();
+/** Whether every word of the search occurs in the texts, ignoring case. */
+export function matchesSearch(search: string | undefined, searchTexts: readonly string[]): boolean {
+  const all = searchTexts.join(' ').toLowerCase();
   return (search ?? '')
     .toLowerCase()
     .split(/\s+/)

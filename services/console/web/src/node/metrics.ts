@@ -1,8 +1,8 @@
-// Metrics as Prometheus reads them, to be shown as a table.
+// Parses Prometheus metrics for the node page's table.
 
 export interface Metric {
   name: string;
-  /** As they stand between the braces. */
+  /** The raw text between the braces. */
   labels: string;
   value: string;
   help: string;
@@ -10,19 +10,19 @@ export interface Metric {
 
 const SAMPLE = /^([a-zA-Z_:][\w:]*)(?:\{((?:[^"}]|"(?:\\.|[^"\\])*")*)\})?\s+(\S+)/;
 
-/** Reads Prometheus' text format. Of a histogram only its count and sum are kept: its buckets are for machines. */
-export function metrics(text: string): Metric[] {
+/** Parses the Prometheus text format. Histogram buckets are skipped; counts and sums are kept. */
+export function parseMetrics(text: string): Metric[] {
   const help = new Map<string, string>();
-  const found: Metric[] = [];
+  const results: Metric[] = [];
   for (const line of text.split('\n')) {
-    const told = /^# HELP (\S+) (.*)$/.exec(line);
-    if (told !== null) help.set(told[1] ?? '', told[2] ?? '');
+    const helpMatch = /^# HELP (\S+) (.*)$/.exec(line);
+    if (helpMatch !== null) help.set(helpMatch[1] ?? '', helpMatch[2] ?? '');
     const sample = SAMPLE.exec(line);
     if (sample === null || line.startsWith('#')) continue;
     const [, name = '', labels = '', value = ''] = sample;
     if (name.endsWith('_bucket') && labels.includes('le=')) continue;
     const family = help.get(name) ?? help.get(name.replace(/_(count|sum|total)$/, '')) ?? '';
-    found.push({ name, labels, value, help: family });
+    results.push({ name, labels, value, help: family });
   }
-  return found;
+  return results;
 }

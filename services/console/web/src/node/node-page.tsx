@@ -1,45 +1,45 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
-import { useRead } from '../api/calls';
-import { atStart } from '../cluster/node-names';
+import { useRpcQuery } from '../api/calls';
+import { atSentenceStart } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
 import { useNodeNames } from '../cluster/use-node-names';
 import { ClusterService, type GetNodeResponse } from '../gen/meridian/v1/cluster_pb';
-import { bytes, percent, span } from '../text/human';
+import { formatBytes, formatDuration, formatPercent } from '../text/human';
 import { CopyButton } from '../ui/copy-button';
 import { type Column, DataTable } from '../ui/data-table';
-import { Facts } from '../ui/facts';
-import { OldNote } from '../ui/old-note';
-import { Empty, Page, Panel } from '../ui/page';
+import { DescriptionList } from '../ui/facts';
+import { StaleDataNotice } from '../ui/old-note';
+import { EmptyState, Page, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { Time } from '../ui/time';
-import { matches } from './matching';
-import { type Metric, metrics } from './metrics';
-import { type Setting, settings } from './settings';
+import { matchesSearch } from './matching';
+import { type Metric, parseMetrics } from './metrics';
+import { parseSettings, type Setting } from './settings';
 
 const route = getRouteApi('/node');
 
-/** One node: its version, its disk, the settings in force and its metrics. */
+/** Shows a node's version, disk, effective configuration and metrics. */
 export function NodePage() {
   const { id, show, q } = route.useSearch();
   const navigate = route.useNavigate();
-  const node = useRead(ClusterService.method.getNode, {}, { node: id, every: 5000 });
+  const node = useRpcQuery(ClusterService.method.getNode, {}, { node: id, refetchIntervalMs: 5000 });
   const { data } = node;
   const nameOf = useNodeNames();
-  const title = id === undefined ? 'This node' : atStart(nameOf(id));
+  const title = id === undefined ? 'This node' : atSentenceStart(nameOf(id));
   const state = data?.node && nodeState(data.node);
   return (
-    <Page title={title} beside={state && <State tone={NODE_TONES[state]}>{state}</State>}>
-      <OldNote reading={node} />
+    <Page title={title} headerExtra={state && <StatusBadge tone={NODE_TONES[state]}>{state}</StatusBadge>}>
+      <StaleDataNotice query={node} />
       {data === undefined ? (
         node.isLoading && <p role="status">Loading…</p>
       ) : (
         <>
-          <NodeFacts said={data} />
+          <NodeFacts response={data} />
           <Panel
             title="Settings and metrics"
-            beside={
+            headerExtra={
               <SearchField
                 label={show === 'metrics' ? 'Search metrics' : 'Search settings'}
                 value={q ?? ''}
@@ -76,11 +76,11 @@ export function NodePage() {
   );
 }
 
-function NodeFacts({ said: { node, usage } }: { said: GetNodeResponse }) {
+function NodeFacts({ response: { node, usage } }: { response: GetNodeResponse }) {
   const nameOf = useNodeNames();
   return (
     <Panel title="Status">
-      <Facts
+      <DescriptionList
         rows={[
           ['Name', node && nameOf(node.id)],
           ['Node ID', node?.id],
@@ -93,20 +93,20 @@ function NodeFacts({ said: { node, usage } }: { said: GetNodeResponse }) {
             ),
           ],
           ['Version', usage?.version],
-          ['Started', usage && <Time at={usage.startedAtMs} both />],
+          ['Started', usage && <Time at={usage.startedAtMs} showUtc />],
           [
             'Disk',
             usage &&
-              `${percent(1 - Number(usage.diskFreeBytes) / Number(usage.diskBytes || 1n))} of ${bytes(usage.diskBytes)} used`,
+              `${formatPercent(1 - Number(usage.diskFreeBytes) / Number(usage.diskBytes || 1n))} of ${formatBytes(usage.diskBytes)} used`,
           ],
           [
             'Disk full',
             usage &&
               (usage.fullInMs === undefined
                 ? 'not at the current rate'
-                : `in ${span(usage.fullInMs)} at the current rate`),
+                : `in ${formatDuration(usage.fullInMs)} at the current rate`),
           ],
-          ['Stored data (events and index)', usage && bytes(usage.storedBytes)],
+          ['Stored data (events and index)', usage && formatBytes(usage.storedBytes)],
           ['Client address', node && <code>{node.endpoint}</code>],
           ['Disk UUID', node && <code>{node.diskUuid}</code>],
         ]}
@@ -125,22 +125,22 @@ const SETTINGS: Column<Setting>[] = [
 ];
 
 function Settings({ toml, search }: { toml: string; search: string | undefined }) {
-  const all = useMemo(() => settings(toml), [toml]);
+  const all = useMemo(() => parseSettings(toml), [toml]);
   const rows = useMemo(
-    () => all.filter((row) => matches(search, [`${row.section}.${row.name}`, row.value])),
+    () => all.filter((row) => matchesSearch(search, [`${row.section}.${row.name}`, row.value])),
     [all, search],
   );
   return (
     <>
       <div className="row">
-        <p className="fine">
+        <p className="muted">
           The effective configuration, including defaults. Secrets are omitted. Settings under limits restrict
           clients.
         </p>
         <CopyButton text={toml} label="Copy as node.toml" />
       </div>
       {rows.length === 0 ? (
-        <Empty>No settings match your search.</Empty>
+        <EmptyState>No settings match your search.</EmptyState>
       ) : (
         <DataTable label="Settings" columns={SETTINGS} rows={rows} rowKey={({ line }) => String(line)} />
       )}
@@ -155,20 +155,20 @@ const METRICS: Column<Metric>[] = [
 ];
 
 function Metrics({ text, search }: { text: string; search: string | undefined }) {
-  const all = useMemo(() => metrics(text), [text]);
+  const all = useMemo(() => parseMetrics(text), [text]);
   const rows = useMemo(
-    () => all.filter((row) => matches(search, [row.name, row.labels, row.help])),
+    () => all.filter((row) => matchesSearch(search, [row.name, row.labels, row.help])),
     [all, search],
   );
   return rows.length === 0 ? (
-    <Empty>No metric name, label or description matches your search.</Empty>
+    <EmptyState>No metric name, label or description matches your search.</EmptyState>
   ) : (
     <DataTable
       label="Metrics"
       columns={METRICS}
       rows={rows}
       rowKey={({ name, labels }) => `${name}{${labels}}`}
-      // Only those in sight are there, however few there are: a node with many streams has thousands.
+      // Always virtualise the table: a node with many streams has thousands of metrics.
       total={rows.length}
     />
   );

@@ -1,12 +1,12 @@
 import { expect, test } from 'vitest';
-import { matches } from './matching';
-import { metrics } from './metrics';
-import { settings } from './settings';
+import { matchesSearch } from './matching';
+import { parseMetrics } from './metrics';
+import { parseSettings } from './settings';
 
-test('settings are told with their section, lists whole', () => {
+test('parses settings with their sections and multi-line lists', () => {
   const toml =
     '[node]\nid = 1 \n\n[cluster]\nregions = [\n  { id = 1, name = "u]s" },\n]\nuuid = "x"\n[[cluster.nodes]]\npeer = "http://a:1"\n';
-  expect(settings(toml).map(({ section, name, value }) => `${section}.${name} = ${value}`)).toEqual([
+  expect(parseSettings(toml).map(({ section, name, value }) => `${section}.${name} = ${value}`)).toEqual([
     'node.id = 1',
     'cluster.regions = [ { id = 1, name = "u]s" }, ]',
     'cluster.uuid = "x"',
@@ -14,7 +14,7 @@ test('settings are told with their section, lists whole', () => {
   ]);
 });
 
-test('metrics are read with labels that have anything in them, without buckets', () => {
+test('parses metrics with arbitrary labels and skips buckets', () => {
   const text = [
     '# HELP a_seconds Time.',
     '# TYPE a_seconds histogram',
@@ -23,17 +23,17 @@ test('metrics are read with labels that have anything in them, without buckets',
     'b 1e-3',
     '',
   ].join('\n');
-  expect(metrics(text)).toEqual([
+  expect(parseMetrics(text)).toEqual([
     { name: 'a_seconds_count', labels: 'x="}\\" 1"', value: '3', help: 'Time.' },
     { name: 'b', labels: '', value: '1e-3', help: '' },
   ]);
 });
 
-test('a search finds what has all its words', () => {
+test('a search must match all its words', () => {
   expect([
-    matches('Limits conn', ['limits.connections']),
-    matches('a b', ['a']),
-    matches(undefined, ['x']),
-    matches(' ', ['x']),
+    matchesSearch('Limits conn', ['limits.connections']),
+    matchesSearch('a b', ['a']),
+    matchesSearch(undefined, ['x']),
+    matchesSearch(' ', ['x']),
   ]).toEqual([true, false, true, true]);
 });

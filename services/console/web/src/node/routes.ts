@@ -1,12 +1,12 @@
 import { createRoute, lazyRouteComponent } from '@tanstack/react-router';
 import { rootRoute } from '../app/root-route';
-import { choice, positive, text } from '../text/address';
+import { enumParam, positiveIntParam, textParam } from '../text/address';
 
 export interface NodeSearch {
-  /** Another node than the one that served the page. */
+  /** The node to show. Defaults to the node that served the page. */
   id?: number | undefined;
   show?: 'metrics' | undefined;
-  /** Lines with this in them. */
+  /** Search text that filters the rows. */
   q?: string | undefined;
 }
 
@@ -14,9 +14,9 @@ export const nodeRoute = createRoute({
   getParentRoute: () => rootRoute,
   path: '/node',
   validateSearch: (search: Record<string, unknown>): NodeSearch => ({
-    id: positive(search.id),
-    show: choice(search.show, ['metrics']),
-    q: text(search.q),
+    id: positiveIntParam(search.id),
+    show: enumParam(search.show, ['metrics']),
+    q: textParam(search.q),
   }),
   component: lazyRouteComponent(() => import('./node-page'), 'NodePage'),
 });

@@ -1,24 +1,24 @@
-// A node.toml, to be searched: each setting with the section that it is in.
+// Parses a node.toml into searchable rows, one per setting.
 
 export interface Setting {
-  /** `limits`, `cluster.nodes`; empty: above all sections. */
+  /** For example `limits` or `cluster.nodes`. Empty for top-level settings. */
   section: string;
-  /** Its place in the file, which tells rows of the same name apart. */
+  /** The line number, which distinguishes settings with the same name. */
   line: number;
   name: string;
   value: string;
 }
 
-/** Reads what a node writes: a section or a setting a line, and lists that may go over several. */
-export function settings(toml: string): Setting[] {
-  const found: Setting[] = [];
+/** Parses TOML as a node writes it: one section or setting per line, except for multi-line lists. */
+export function parseSettings(toml: string): Setting[] {
+  const results: Setting[] = [];
   let section = '';
   let open: Setting | undefined;
   for (const [line, text] of toml.split('\n').entries()) {
     const trimmed = text.trim();
     if (open !== undefined) {
       open.value += ` ${trimmed}`;
-      if (isWhole(open.value)) open = undefined;
+      if (isBalanced(open.value)) open = undefined;
       continue;
     }
     const head = /^\[+([^\]]+)\]+$/.exec(trimmed);
@@ -26,15 +26,15 @@ export function settings(toml: string): Setting[] {
     if (head !== null) section = head[1] ?? '';
     else if (setting !== null) {
       const row = { section, line, name: setting[1] ?? '', value: setting[2] ?? '' };
-      found.push(row);
-      if (!isWhole(row.value)) open = row;
+      results.push(row);
+      if (!isBalanced(row.value)) open = row;
     }
   }
-  return found;
+  return results;
 }
 
-/** Whether all brackets outside of texts are closed. */
-function isWhole(value: string): boolean {
+/** Whether all brackets outside strings are closed. */
+function isBalanced(value: string): boolean {
   const bare = value.replace(/"(?:\\.|[^"\\])*"|'[^']*'/g, '');
   return (bare.match(/[[{]/g)?.length ?? 0) <= (bare.match(/[\]}]/g)?.length ?? 0);
 }

@@ -1,8 +1,8 @@
-// The dialogs of a region's page: each says what will happen by what the region's nodes say now.
+// The dialogs of the region page. Each previews its effect from the region's current state.
 
 import { useState } from 'react';
-import { useAct } from '../api/calls';
-import { spokesman } from '../cluster/node-state';
+import { useRpcMutation } from '../api/calls';
+import { pickRegionNode } from '../cluster/node-state';
 import { ClusterService, type WorldRegion } from '../gen/meridian/v1/cluster_pb';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
@@ -10,13 +10,13 @@ import { Dialog } from '../ui/dialog';
 import { TextField } from '../ui/text-field';
 import {
   type Forecast,
+  forecastDrain,
+  forecastMove,
+  forecastRemoval,
+  forecastReplication,
+  forecastUndrain,
   type MoveNodes,
   moveNodes,
-  ofDrain,
-  ofMove,
-  ofRemoval,
-  ofReplication,
-  ofUndo,
   targets,
 } from './forecast';
 import { ForecastText } from './forecast-text';
@@ -31,20 +31,20 @@ export interface ActionProps {
   onClose: () => void;
 }
 
-interface ActionOfProps extends ActionProps {
+interface RegionActionDialogProps extends ActionProps {
   action: Action;
   node: number | undefined;
   shard: string | undefined;
 }
 
-/** The dialog that an address names. */
-export function ActionOf({ action, node, shard, ...props }: ActionOfProps) {
-  // As it was when the dialog was opened: a node that is removed by it goes before the answer comes.
-  const [isThere] = useState(() => props.state.nodes.some(({ id }) => id === node));
+/** Renders the dialog that the URL selects. */
+export function RegionActionDialog({ action, node, shard, ...props }: RegionActionDialogProps) {
+  // Evaluated once: a node removed by this dialog disappears before the response arrives.
+  const [nodeExists] = useState(() => props.state.nodes.some(({ id }) => id === node));
   if (action === 'restore') return <RestoreDialog {...props} />;
   if (action === 'replicas') return <ReplicasDialog {...props} />;
   if (action === 'move') return <MoveDialog {...props} name={shard} />;
-  if (node === undefined || !isThere) {
+  if (node === undefined || !nodeExists) {
     return (
       <Dialog title="Node not found" onClose={props.onClose}>
         <p>This node is no longer in region {props.region.name}.</p>
@@ -60,16 +60,18 @@ export function ActionOf({ action, node, shard, ...props }: ActionOfProps) {
 }
 
 function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { node: number; undo: boolean }) {
-  const drain = useAct(ClusterService.method.drainNode, { node: spokesman(state.nodes, region.name, node) });
+  const drain = useRpcMutation(ClusterService.method.drainNode, {
+    node: pickRegionNode(state.nodes, region.name, node),
+  });
   const name = state.nameOf(node);
-  const forecast = undo ? ofUndo(node, state) : ofDrain(node, state);
+  const forecast = undo ? forecastUndrain(node, state) : forecastDrain(node, state);
   return (
     <ActionDialog
       title={undo ? `Undrain ${name}` : `Drain ${name}`}
       verb={undo ? 'Undrain' : 'Drain'}
       command={['node', 'drain', String(node), ...(undo ? ['--undo'] : [])]}
-      isReady={forecast.refusal === undefined}
-      act={drain}
+      isReady={forecast.rejection === undefined}
+      mutation={drain}
       onRun={() => drain.run({ node, undo }, onClose)}
       onClose={onClose}
     >
@@ -79,19 +81,19 @@ function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { nod
 }
 
 function RemoveDialog({ region, state, node, onClose }: ActionProps & { node: number }) {
-  const remove = useAct(ClusterService.method.removeNode, {
-    node: spokesman(state.nodes, region.name, node),
+  const remove = useRpcMutation(ClusterService.method.removeNode, {
+    node: pickRegionNode(state.nodes, region.name, node),
   });
   const name = state.nameOf(node);
-  const forecast = ofRemoval(node, state);
+  const forecast = forecastRemoval(node, state);
   return (
     <ActionDialog
       title={`Remove ${name}`}
       verb="Remove permanently"
       command={['node', 'remove', String(node)]}
       confirm={name}
-      isReady={forecast.refusal === undefined}
-      act={remove}
+      isReady={forecast.rejection === undefined}
+      mutation={remove}
       onRun={() => remove.run({ node }, onClose)}
       onClose={onClose}
     >
@@ -104,9 +106,11 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
   const shard = state.shards.find((row) => row.name === name);
   const members = shard?.replicas.filter(({ isLearner }) => !isLearner) ?? [];
   const free = shard === undefined ? [] : targets(shard, state.nodes);
-  const [chosen, setChosen] = useState<MoveNodes>({});
-  const { from, to }: MoveNodes = shard === undefined ? {} : moveNodes(shard, state.nodes, chosen);
-  const move = useAct(ClusterService.method.moveShard, { node: spokesman(state.nodes, region.name, from) });
+  const [selected, setSelected] = useState<MoveNodes>({});
+  const { from, to }: MoveNodes = shard === undefined ? {} : moveNodes(shard, state.nodes, selected);
+  const move = useRpcMutation(ClusterService.method.moveShard, {
+    node: pickRegionNode(state.nodes, region.name, from),
+  });
   if (shard === undefined) {
     return (
       <Dialog title="Move replica" onClose={onClose}>
@@ -117,7 +121,7 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
     );
   }
   const isChosen = from !== undefined && to !== undefined;
-  const forecast: Forecast = isChosen ? ofMove(shard, from, to, state.nameOf) : { says: [] };
+  const forecast: Forecast = isChosen ? forecastMove(shard, from, to, state.nameOf) : { effects: [] };
   return (
     <ActionDialog
       title={`Move a replica of ${shard.name}`}
@@ -127,8 +131,8 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
           ? ['shard', 'move', '--shard', shard.name, '--from', String(from), '--to', String(to)]
           : undefined
       }
-      isReady={isChosen && forecast.refusal === undefined}
-      act={move}
+      isReady={isChosen && forecast.rejection === undefined}
+      mutation={move}
       onRun={() => {
         if (isChosen) move.run({ origin: shard.origin, number: shard.number, from, to }, onClose);
       }}
@@ -144,13 +148,13 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
                 node,
                 `${state.nameOf(node)}${role === 'leader' ? ' (leader)' : ''}`,
               ])}
-              onChange={(to) => setChosen({ ...chosen, from: to })}
+              onChange={(to) => setSelected({ ...selected, from: to })}
             />
             <ChoiceField
               label="To"
               value={to}
               choices={free.map(({ id }) => [id, state.nameOf(id)])}
-              onChange={(node) => setChosen({ ...chosen, to: node })}
+              onChange={(node) => setSelected({ ...selected, to: node })}
             />
           </div>
           <ForecastText forecast={forecast} state={state} />
@@ -163,12 +167,14 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
 }
 
 function ReplicasDialog({ region, state, onClose }: ActionProps) {
-  const [typed, setTyped] = useState<string>();
-  const text = typed ?? String(state.replication);
+  const [inputText, setInputText] = useState<string>();
+  const text = inputText ?? String(state.replication);
   const replicas = /^\d+$/.test(text) ? Number(text) : 0;
-  const set = useAct(ClusterService.method.setReplication, { node: spokesman(state.nodes, region.name) });
+  const set = useRpcMutation(ClusterService.method.setReplication, {
+    node: pickRegionNode(state.nodes, region.name),
+  });
   const isNumber = replicas >= 1 && replicas <= 255;
-  const forecast = ofReplication(replicas, state);
+  const forecast = forecastReplication(replicas, state);
   return (
     <ActionDialog
       title={`Replication factor for ${region.name}`}
@@ -176,8 +182,8 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
       command={
         isNumber ? ['region', 'set-replication', String(replicas), '--region', region.name] : undefined
       }
-      isReady={isNumber && replicas !== state.replication && forecast.refusal === undefined}
-      act={set}
+      isReady={isNumber && replicas !== state.replication && forecast.rejection === undefined}
+      mutation={set}
       onRun={() => set.run({ replicas }, onClose)}
       onClose={onClose}
     >
@@ -187,7 +193,7 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
         error={isNumber ? undefined : 'Enter a whole number from 1 to 255.'}
         inputMode="numeric"
         value={text}
-        onChange={setTyped}
+        onChange={setInputText}
       />
       {isNumber && replicas !== state.replication && <ForecastText forecast={forecast} state={state} />}
     </ActionDialog>

@@ -2,20 +2,20 @@ import { Icon } from '../ui/icon';
 import type { Forecast } from './forecast';
 import type { RegionState } from './use-region';
 
-/** What will happen, and why it would be refused. */
+/** Shows the predicted effects of a change, and why it would be rejected. */
 export function ForecastText({ forecast, state }: { forecast: Forecast; state: RegionState }) {
-  const isBlind = state.answers.data === undefined;
+  const hasNoShardData = state.answers.data === undefined;
   return (
     <div className="stack tight">
-      {isBlind ? (
+      {hasNoShardData ? (
         <p>Cannot preview this change: no node in the region is reporting its shards.</p>
       ) : (
-        forecast.says.map((sentence) => <p key={sentence}>{sentence}</p>)
+        forecast.effects.map((sentence) => <p key={sentence}>{sentence}</p>)
       )}
-      {forecast.refusal !== undefined && (
-        <div className="trouble">
+      {forecast.rejection !== undefined && (
+        <div className="error-alert">
           <Icon name="bad" />
-          <p>This request will be rejected: {forecast.refusal}</p>
+          <p>This request will be rejected: {forecast.rejection}</p>
         </div>
       )}
     </div>

@@ -1,96 +1,102 @@
-// What a change of a region's nodes will come to, by the rules of its placement: told before it is asked for.
+// Predicts the effects of a change to a region's nodes, using the same rules as placement.
 
-import { atStart, listed, type NodeNames } from '../cluster/node-names';
+import { atSentenceStart, formatList, type NodeNames } from '../cluster/node-names';
 import { nodeState } from '../cluster/node-state';
 import type { Node } from '../gen/meridian/v1/cluster_pb';
-import { counted } from '../text/human';
+import { pluralise } from '../text/human';
 import type { ShardRow } from './shards';
 
 export interface Forecast {
-  /** In plain words what happens, a sentence each. */
-  says: string[];
-  /** Why it will be refused. */
-  refusal?: string;
+  /** One sentence per effect. */
+  effects: string[];
+  /** The reason why the request will be rejected, if it will be. */
+  rejection?: string;
 }
 
-/** What is known of the region. */
-export interface Known {
+/** The state of the region that forecasts are based on. */
+export interface RegionSnapshot {
   nodes: readonly Node[];
   shards: readonly ShardRow[];
-  /** How many replicas the region keeps of each shard. */
+  /** The number of replicas per shard. */
   replication: number;
   nameOf: NodeNames;
 }
 
-/** Nodes that take replicas. */
-export function active(nodes: readonly Node[]): Node[] {
+/** Returns the nodes that can receive replicas. */
+export function activeNodes(nodes: readonly Node[]): Node[] {
   return nodes.filter((node) => node.draining !== true && node.joined !== false && !node.joining);
 }
 
-export function ofDrain(node: number, { nodes, shards, replication, nameOf }: Known): Forecast {
-  const name = atStart(nameOf(node));
-  const held = heldBy(node, shards);
-  const leads = held.filter((shard) => shard.leader === node).length;
-  const others = active(nodes).filter((other) => other.id !== node);
-  const stuck = held.filter((shard) => Math.min(members(shard).length, replication) > others.length);
-  const says = [
-    held.length === 0
+export function forecastDrain(
+  node: number,
+  { nodes, shards, replication, nameOf }: RegionSnapshot,
+): Forecast {
+  const name = atSentenceStart(nameOf(node));
+  const nodeShards = shardsOnNode(node, shards);
+  const leads = nodeShards.filter((shard) => shard.leader === node).length;
+  const others = activeNodes(nodes).filter((other) => other.id !== node);
+  const stuck = nodeShards.filter((shard) => Math.min(members(shard).length, replication) > others.length);
+  const effects = [
+    nodeShards.length === 0
       ? `${name} has no replicas, so it can be removed immediately after draining.`
-      : `${name} has ${counted(held.length, 'replica')} and leads ${counted(leads, 'shard')}. ${whereTo(others.map(({ id }) => nameOf(id)))}`,
+      : `${name} has ${pluralise(nodeShards.length, 'replica')} and leads ${pluralise(leads, 'shard')}. ${describeTargets(others.map(({ id }) => nameOf(id)))}`,
     'Publishing and consuming continue during the drain. You can undo it with Undrain.',
   ];
-  if (stuck.length === 0) return { says };
+  if (stuck.length === 0) return { effects };
   return {
-    says,
-    refusal: `${counted(stuck.length, 'shard')} cannot be placed: without ${nameOf(node)}, the region has only ${counted(others.length, 'active node')}. Add a node first.`,
+    effects,
+    rejection: `${pluralise(stuck.length, 'shard')} cannot be placed: without ${nameOf(node)}, the region has only ${pluralise(others.length, 'active node')}. Add a node first.`,
   };
 }
 
-export function ofUndo(node: number, { shards, nameOf }: Known): Forecast {
-  const held = heldBy(node, shards).length;
+export function forecastUndrain(node: number, { shards, nameOf }: RegionSnapshot): Forecast {
+  const nodeShards = shardsOnNode(node, shards).length;
   return {
-    says: [
-      `${atStart(nameOf(node))} accepts new replicas again and keeps its remaining ${counted(held, 'replica')}. Replicas that have already moved are not moved back.`,
+    effects: [
+      `${atSentenceStart(nameOf(node))} accepts new replicas again and keeps its remaining ${pluralise(nodeShards, 'replica')}. Replicas that have already moved are not moved back.`,
     ],
   };
 }
 
-export function ofRemoval(node: number, { nodes, shards, nameOf }: Known): Forecast {
-  const name = atStart(nameOf(node));
+export function forecastRemoval(node: number, { nodes, shards, nameOf }: RegionSnapshot): Forecast {
+  const name = atSentenceStart(nameOf(node));
   const row = nodes.find(({ id }) => id === node);
   if (row?.joined === false) {
     return {
-      says: [`${name} was added but never joined. Its node ID and disk cannot be reused.`],
+      effects: [`${name} was added but never joined. Its node ID and disk cannot be reused.`],
     };
   }
-  const says = [
+  const effects = [
     `${name} is permanently removed from the cluster. Its node ID and disk cannot be reused.`,
     'If the node is running, it is notified and exits. Delete its data directory afterwards.',
   ];
   const part = shards.filter((shard) => shard.replicas.some((replica) => replica.node === node)).length;
   if (part > 0) {
     return {
-      says,
-      refusal: `${name} still has replicas of ${counted(part, 'shard')}. Drain it and wait for them to move.`,
+      effects,
+      rejection: `${name} still has replicas of ${pluralise(part, 'shard')}. Drain it and wait for them to move.`,
     };
   }
   if (row !== undefined && row.draining !== true) {
-    return { says, refusal: `${name} is active and can receive replicas at any time. Drain it first.` };
+    return { effects, rejection: `${name} is active and can receive replicas at any time. Drain it first.` };
   }
-  return { says };
+  return { effects };
 }
 
-export function ofMove(shard: ShardRow, from: number, to: number, nameOf: NodeNames): Forecast {
+export function forecastMove(shard: ShardRow, from: number, to: number, nameOf: NodeNames): Forecast {
   const isAlone = members(shard).length === 1;
-  const says = [
-    `${atStart(nameOf(to))} copies shard ${shard.name} (${counted(shard.end, 'entry', 'entries')}), then replaces ${nameOf(from)} as a replica.`,
+  const effects = [
+    `${atSentenceStart(nameOf(to))} copies shard ${shard.name} (${pluralise(shard.end, 'entry', 'entries')}), then replaces ${nameOf(from)} as a replica.`,
     shard.leader === from
       ? `${isAlone ? 'Leadership moves to the new replica' : 'Leadership first moves to another node'}, so publishing to this shard pauses briefly.`
       : 'Publishing is not interrupted.',
   ];
   // A learner may belong to a repair, and placement accepts a move during a repair.
-  if (!shard.isChanging || shard.replicas.some(({ isLearner }) => isLearner)) return { says };
-  return { says, refusal: `The replicas of shard ${shard.name} are changing. Wait until that has finished.` };
+  if (!shard.isChanging || shard.replicas.some(({ isLearner }) => isLearner)) return { effects };
+  return {
+    effects,
+    rejection: `The replicas of shard ${shard.name} are changing. Wait until that has finished.`,
+  };
 }
 
 /** The source and target node of a move. */
@@ -110,46 +116,49 @@ export function moveNodes(shard: ShardRow, nodes: readonly Node[], selected: Mov
   };
 }
 
-/** Where a replica can move to. */
+/** Returns the nodes that a replica of the shard can move to. */
 export function targets(shard: ShardRow, nodes: readonly Node[]): Node[] {
-  return active(nodes).filter((node) => !shard.replicas.some((replica) => replica.node === node.id));
+  return activeNodes(nodes).filter((node) => !shard.replicas.some((replica) => replica.node === node.id));
 }
 
-export function ofReplication(replicas: number, { nodes, replication }: Known): Forecast {
-  const room = Math.max(active(nodes).length, replication);
+export function forecastReplication(replicas: number, { nodes, replication }: RegionSnapshot): Forecast {
+  const capacity = Math.max(activeNodes(nodes).length, replication);
   const survives =
     replicas < 3
       ? 'If a node fails, publishing to its shards stops until the node is back.'
-      : `Each shard will tolerate the loss of any ${counted(Math.floor((replicas - 1) / 2), 'node')}.`;
-  const says = [
-    `Each shard in the region changes from ${counted(replication, 'replica')} to ${replicas}, one node at a time.`,
+      : `Each shard will tolerate the loss of any ${pluralise(Math.floor((replicas - 1) / 2), 'node')}.`;
+  const effects = [
+    `Each shard in the region changes from ${pluralise(replication, 'replica')} to ${replicas}, one node at a time.`,
     survives,
   ];
-  if (replicas <= room) return { says };
+  if (replicas <= capacity) return { effects };
   return {
-    says,
-    refusal: `This requires ${replicas} active nodes, but the region has ${room}. Add nodes first.`,
+    effects,
+    rejection: `This requires ${replicas} active nodes, but the region has ${capacity}. Add nodes first.`,
   };
 }
 
-export function ofReplacement(node: number, { nodes, shards, nameOf }: Known): Forecast {
+export function forecastReplacement(node: number, { nodes, shards, nameOf }: RegionSnapshot): Forecast {
   const row = nodes.find(({ id }) => id === node);
-  const says = [
+  const effects = [
     `Once the new node has joined, ${nameOf(node)} is drained and permanently removed.`,
-    `The old node has ${counted(heldBy(node, shards).length, 'replica')}. Data that exists only on its disk is lost. If you can restart the old node, do that instead.`,
+    `The old node has ${pluralise(shardsOnNode(node, shards).length, 'replica')}. Data that exists only on its disk is lost. If you can restart the old node, do that instead.`,
   ];
-  const dead = nodes.filter((one) => nodeState(one) === 'dead').length;
+  const dead = nodes.filter((entry) => nodeState(entry) === 'dead').length;
   if (2 * dead > nodes.length) {
-    says.push(
+    effects.push(
       "A majority of the region's nodes are dead. Once a majority has been replaced, the region resumes as a new incarnation.",
     );
   }
   if (row?.live === true)
-    return { says, refusal: `${atStart(nameOf(node))} is still live. Drain and remove it instead.` };
-  return { says };
+    return {
+      effects,
+      rejection: `${atSentenceStart(nameOf(node))} is still live. Drain and remove it instead.`,
+    };
+  return { effects };
 }
 
-function heldBy(node: number, shards: readonly ShardRow[]): ShardRow[] {
+function shardsOnNode(node: number, shards: readonly ShardRow[]): ShardRow[] {
   return shards.filter((shard) => members(shard).includes(node));
 }
 
@@ -157,8 +166,8 @@ function members(shard: ShardRow): number[] {
   return shard.replicas.filter((replica) => !replica.isLearner).map((replica) => replica.node);
 }
 
-function whereTo(others: readonly string[]): string {
+function describeTargets(others: readonly string[]): string {
   if (others.length === 0) return 'No other node is available for these replicas.';
-  const place = others.length === 1 ? others.join('') : `one of ${listed(others)}`;
+  const place = others.length === 1 ? others.join('') : `one of ${formatList(others)}`;
   return `Leadership is transferred first, then each replica moves to ${place}.`;
 }

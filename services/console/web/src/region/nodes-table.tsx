@@ -1,82 +1,82 @@
 import { Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
-import { fullText, isFullSoon, usedPart } from '../cluster/disk';
-import { type Held, heldPart, heldText, isNearLimit } from '../cluster/held';
-import { type NodeNames, NUMBERS } from '../cluster/node-names';
+import { formatDiskFull, isFullSoon, usedFraction } from '../cluster/disk';
+import { formatRetained, isNearLimit, type RetainedData, retainedFraction } from '../cluster/held';
+import { type NodeNames, numberedName } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
 import type { NodeUsage, WorldNode } from '../gen/meridian/v1/cluster_pb';
-import { bytes, percent } from '../text/human';
+import { formatBytes, formatPercent } from '../text/human';
 import { type Column, DataTable } from '../ui/data-table';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import { Time } from '../ui/time';
 import type { Action } from './region-search';
 
 interface NodesTableProps {
   rows: readonly WorldNode[];
-  /** What each holds for regions that are away. */
-  held: ReadonlyMap<number, Held>;
+  /** The data that each node retains for lagging regions. */
+  held: ReadonlyMap<number, RetainedData>;
   nameOf: NodeNames;
-  /** The clock of whoever says how full the disks are. */
+  /** The clock of the node that reported the disk usage. */
   nowMs: number;
-  mayOperate: boolean;
+  canOperate: boolean;
   onAction: (action: Action, node: number) => void;
 }
 
-export function NodesTable({ rows, held, nameOf, nowMs, mayOperate, onAction }: NodesTableProps) {
-  const isHolding = [...held.values()].some((one) => heldPart(one) > 0);
+export function NodesTable({ rows, held, nameOf, nowMs, canOperate, onAction }: NodesTableProps) {
+  const isRetaining = [...held.values()].some((entry) => retainedFraction(entry) > 0);
   const columns = useMemo<Column<WorldNode>[]>(() => {
-    const shown: Column<WorldNode>[] = [
+    const tableColumns: Column<WorldNode>[] = [
       {
         id: 'node',
         header: 'Node',
         cell: ({ node }) =>
           node && (
-            <span className="whole">
+            <span className="nowrap">
               <Link to="/node" search={{ id: node.id }}>
                 {nameOf(node.id)}
               </Link>{' '}
-              {nameOf(node.id) !== NUMBERS(node.id) && <span className="fine">{node.id}</span>}
+              {nameOf(node.id) !== numberedName(node.id) && <span className="muted">{node.id}</span>}
             </span>
           ),
       },
-      { id: 'state', header: 'Status', cell: (row) => <NodeStateOf row={row} /> },
+      { id: 'state', header: 'Status', cell: (row) => <NodeStatus row={row} /> },
       { id: 'disk', header: 'Disk', cell: ({ usage }) => <Disk usage={usage} nowMs={nowMs} /> },
       { id: 'version', header: 'Version', cell: ({ usage }) => usage?.version ?? 'unknown' },
       {
         id: 'started',
         header: 'Started',
-        cell: ({ usage }) => (usage === undefined ? '' : <Time at={usage.startedAtMs} both />),
+        cell: ({ usage }) => (usage === undefined ? '' : <Time at={usage.startedAtMs} showUtc />),
       },
       { id: 'endpoint', header: 'Client address', cell: ({ node }) => <code>{node?.endpoint}</code> },
     ];
-    if (isHolding) {
-      shown.splice(3, 0, {
+    if (isRetaining) {
+      tableColumns.splice(3, 0, {
         id: 'held',
         header: 'Retained for lagging regions',
-        cell: ({ node }) => <HeldBytes held={held.get(node?.id ?? 0)} />,
+        cell: ({ node }) => <RetainedBytes held={held.get(node?.id ?? 0)} />,
       });
     }
-    if (mayOperate) {
-      shown.push({
+    if (canOperate) {
+      tableColumns.push({
         id: 'actions',
         header: 'Actions',
         cell: (row) => <Actions row={row} nameOf={nameOf} onAction={onAction} />,
       });
     }
-    return shown;
-  }, [nameOf, nowMs, held, isHolding, mayOperate, onAction]);
+    return tableColumns;
+  }, [nameOf, nowMs, held, isRetaining, canOperate, onAction]);
   return <DataTable label="Nodes" columns={columns} rows={rows} rowKey={({ node }) => String(node?.id)} />;
 }
 
-function NodeStateOf({ row: { node } }: { row: WorldNode }) {
+function NodeStatus({ row: { node } }: { row: WorldNode }) {
   if (node === undefined) return null;
   const state = nodeState(node);
   return (
     <>
-      <State tone={NODE_TONES[state]}>{state}</State>
-      {node.unreached.map((one) => (
-        <p key={one.address} className="wrong">
-          unreachable at its advertised address <code>{one.address}</code>: {one.why}
+      <StatusBadge tone={NODE_TONES[state]}>{state}</StatusBadge>
+      {node.unreached.map((entry) => (
+        <p key={entry.address} className="wrong">
+          unreachable at its advertised address <code>{entry.address}</code>: {entry.why}
         </p>
       ))}
     </>
@@ -84,32 +84,36 @@ function NodeStateOf({ row: { node } }: { row: WorldNode }) {
 }
 
 function Disk({ usage, nowMs }: { usage: NodeUsage | undefined; nowMs: number }) {
-  const used = usedPart(usage);
+  const used = usedFraction(usage);
   if (usage === undefined || used === undefined) return 'unknown';
-  const full = fullText(usage, nowMs);
+  const full = formatDiskFull(usage, nowMs);
   return (
-    <span className="whole">
-      {percent(used)} of {bytes(usage.diskBytes)}
+    <span className="nowrap">
+      {formatPercent(used)} of {formatBytes(usage.diskBytes)}
       <br />
       {full === undefined ? (
-        <span className="fine">
+        <span className="muted">
           {usage.fullInMs === undefined ? 'not growing' : 'not full within a year'}
         </span>
       ) : isFullSoon(usage) ? (
-        <State tone="bad">full {full}</State>
+        <StatusBadge tone="bad">full {full}</StatusBadge>
       ) : (
-        <span className="fine">full {full}</span>
+        <span className="muted">full {full}</span>
       )}
     </span>
   );
 }
 
-function HeldBytes({ held }: { held: Held | undefined }) {
+function RetainedBytes({ held }: { held: RetainedData | undefined }) {
   if (held?.bytes === undefined) return 'unknown';
   if (held.bytes === 0) return '0 B';
   return (
-    <span className="whole">
-      {isNearLimit(held) ? <State tone="bad">{heldText(held)}</State> : heldText(held)}
+    <span className="nowrap">
+      {isNearLimit(held) ? (
+        <StatusBadge tone="bad">{formatRetained(held)}</StatusBadge>
+      ) : (
+        formatRetained(held)
+      )}
     </span>
   );
 }
@@ -131,7 +135,7 @@ function Actions({
       {text}
     </button>
   );
-  // Nothing can have been given to it.
+  // A node that never joined has no replicas to drain.
   if (state === 'not joined') return button('remove', 'Remove');
   return (
     <span className="row">

@@ -1,41 +1,48 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { lazy, Suspense } from 'react';
-import { useMay } from '../api/permissions';
-import { firstFull, fullText } from '../cluster/disk';
-import { HOUR, parts } from '../cluster/history';
-import { isSilent, lossOf } from '../cluster/loss';
+import { useHasPermission } from '../api/permissions';
+import { firstToFill, formatDiskFull } from '../cluster/disk';
+import { bucketMaxima, HOUR_MS } from '../cluster/history';
+import { isUnreachable, regionDataAtRisk } from '../cluster/loss';
 import { MissedLink } from '../cluster/missed-link';
-import { useHeld } from '../cluster/use-held';
+import { useRetainedData } from '../cluster/use-held';
 import type { RegionSample } from '../gen/meridian/v1/cluster_pb';
-import { byteRate, bytes, counted, eventRate, short, span } from '../text/human';
-import { Facts } from '../ui/facts';
-import { OldNote } from '../ui/old-note';
-import { Empty, Page, Panel } from '../ui/page';
-import { State } from '../ui/state';
-import { ActionOf } from './actions';
+import {
+  formatByteRate,
+  formatBytes,
+  formatCompact,
+  formatDuration,
+  formatEventRate,
+  pluralise,
+} from '../text/human';
+import { DescriptionList } from '../ui/facts';
+import { StaleDataNotice } from '../ui/old-note';
+import { EmptyState, Page, Panel } from '../ui/page';
+import { StatusBadge } from '../ui/state';
+import { RegionActionDialog } from './actions';
 import { NodesTable } from './nodes-table';
 import type { Action } from './region-search';
 import { ShardsTable } from './shards-table';
 import { useRegion } from './use-region';
 
 const route = getRouteApi('/regions/$region');
-const Series = lazy(async () => ({ default: (await import('../ui/series')).Series }));
-const PARTS = 120;
+const TimeSeriesChart = lazy(async () => ({ default: (await import('../ui/series')).TimeSeriesChart }));
+const BUCKET_COUNT = 120;
 
-/** One region: its nodes, its shards, and what can be done with them. */
+/** Shows a region's nodes and shards, and the operations on them. */
 export function RegionPage() {
   const { region: name } = route.useParams();
   const search = route.useSearch();
   const navigate = route.useNavigate();
-  const mayOperate = useMay('operate');
+  const canOperate = useHasPermission('operate');
   const state = useRegion(name);
-  const { world, region, topology } = state;
-  const held = useHeld(state.asked);
+  const { overview, region, topology } = state;
+  const held = useRetainedData(state.requested);
 
-  if (world.data === undefined) {
+  if (overview.data === undefined) {
     return (
       <Page title={name}>
-        {world.isLoading ? <p role="status">Loading…</p> : <OldNote reading={world} />}
+        {overview.isLoading ? <p role="status">Loading…</p> : <StaleDataNotice query={overview} />}
       </Page>
     );
   }
@@ -51,22 +58,29 @@ export function RegionPage() {
   const open = (action: Action, about: { node?: number; shard?: string } = {}) =>
     void navigate({ search: (before) => ({ sort: before.sort, do: action, ...about }) });
   const close = () => void navigate({ search: (before) => ({ sort: before.sort }) });
-  const lost = lossOf(region);
-  const history = world.data.regions.get(name) ?? [];
-  const { nowMs } = world.data;
-  const full = firstFull(region.nodes);
-  const missed = Math.max(0, ...[...held.values()].map((one) => one.missed));
-  const of = (value: (sample: RegionSample) => number | undefined) =>
-    parts(history, nowMs, PARTS, value).map((one) => one ?? null);
-  const at = Array.from({ length: PARTS }, (_, part) => nowMs - HOUR + ((part + 1) * HOUR) / PARTS);
+  const lost = regionDataAtRisk(region);
+  const history = overview.data.regions.get(name) ?? [];
+  const { nowMs } = overview.data;
+  const full = firstToFill(region.nodes);
+  const missed = Math.max(0, ...[...held.values()].map((entry) => entry.missed));
+  const seriesOf = (value: (sample: RegionSample) => number | undefined) =>
+    bucketMaxima(history, nowMs, BUCKET_COUNT, value).map((entry) => entry ?? null);
+  const timestamps = Array.from(
+    { length: BUCKET_COUNT },
+    (_, part) => nowMs - HOUR_MS + ((part + 1) * HOUR_MS) / BUCKET_COUNT,
+  );
 
   return (
     <Page
       title={`Region ${name}`}
-      beside={
+      headerExtra={
         <>
-          {isSilent(region) ? <State tone="bad">Unreachable</State> : <State tone="good">Healthy</State>}
-          {mayOperate && (
+          {isUnreachable(region) ? (
+            <StatusBadge tone="bad">Unreachable</StatusBadge>
+          ) : (
+            <StatusBadge tone="good">Healthy</StatusBadge>
+          )}
+          {canOperate && (
             <span className="row">
               <button type="button" onClick={() => open('replicas')}>
                 Replication factor…
@@ -79,38 +93,38 @@ export function RegionPage() {
         </>
       }
     >
-      <OldNote reading={world} />
-      {isSilent(region) && (
-        <div className="old" role="status">
+      <StaleDataNotice query={overview} />
+      {isUnreachable(region) && (
+        <div className="notice" role="status">
           <p>
             {region.ageMs === undefined
               ? 'This region has not reported its status yet.'
-              : `Showing the last status reported by this region, ${span(region.ageMs)} ago.`}{' '}
+              : `Showing the last status reported by this region, ${formatDuration(region.ageMs)} ago.`}{' '}
             {region.unreachable}
           </p>
         </div>
       )}
       <Panel title="Status">
-        <Facts
+        <DescriptionList
           rows={[
             [
               'Data at risk (RPO)',
-              <State key="loss" tone={lost.tone}>
-                {lost.what}
-                {lost.more !== '' && `, ${lost.more}`}
-              </State>,
+              <StatusBadge key="loss" tone={lost.tone}>
+                {lost.summary}
+                {lost.details !== '' && `, ${lost.details}`}
+              </StatusBadge>,
             ],
             [
               'Publish rate',
               region.published &&
-                `${eventRate(region.published.events)}, ${byteRate(region.published.bytes)}`,
+                `${formatEventRate(region.published.events)}, ${formatByteRate(region.published.bytes)}`,
             ],
             ['Missed events', missed > 0 && <MissedLink key="missed" region={name} events={missed} />],
             ['Stored', stored(region.nodes.map(({ usage }) => usage?.storedBytes))],
             [
               'First disk to fill',
               full?.node &&
-                `${state.nameOf(full.node.id)} ${fullText(full.usage, nowMs)}, at the current rate`,
+                `${state.nameOf(full.node.id)} ${formatDiskFull(full.usage, nowMs)}, at the current rate`,
             ],
             ['Incarnation', region.incarnation],
             ['Replication factor', topology.data?.replication],
@@ -118,26 +132,32 @@ export function RegionPage() {
         />
         <Suspense fallback={<div />}>
           <h3>Events published per second, last hour</h3>
-          <Series
+          <TimeSeriesChart
             label={`Events published per second in ${name} over the last hour`}
-            at={at}
-            lines={[{ label: 'events/s', ink: 'ink-1', values: of(({ published }) => published?.events) }]}
-            format={short}
+            at={timestamps}
+            lines={[
+              {
+                label: 'events/s',
+                colourName: 'ink-1',
+                values: seriesOf(({ published }) => published?.events),
+              },
+            ]}
+            format={formatCompact}
           />
           <h3>Events at risk (not yet mirrored to another region), last hour</h3>
-          <Series
+          <TimeSeriesChart
             label={`Events at risk in ${name} over the last hour`}
-            at={at}
+            at={timestamps}
             lines={[
               {
                 label: 'events at risk',
-                ink: 'ink-2',
-                values: of(({ atRiskEvents }) =>
+                colourName: 'ink-2',
+                values: seriesOf(({ atRiskEvents }) =>
                   atRiskEvents === undefined ? undefined : Number(atRiskEvents),
                 ),
               },
             ]}
-            format={short}
+            format={formatCompact}
           />
         </Suspense>
       </Panel>
@@ -147,29 +167,31 @@ export function RegionPage() {
           held={held}
           nameOf={state.nameOf}
           nowMs={nowMs}
-          mayOperate={mayOperate}
+          canOperate={canOperate}
           onAction={(action, node) => open(action, { node })}
         />
       </Panel>
       <Panel
         title="Shards"
-        beside={<span className="fine">{counted(state.shards.length, 'shard')}, including mirrors</span>}
+        headerExtra={
+          <span className="muted">{pluralise(state.shards.length, 'shard')}, including mirrors</span>
+        }
       >
-        <OldNote reading={state.answers} />
+        <StaleDataNotice query={state.answers} />
         {state.shards.length > 0 ? (
           <ShardsTable
             rows={state.shards}
             nameOf={state.nameOf}
             sort={search.sort}
             onSort={(sort) => void navigate({ search: (before) => ({ ...before, sort }), replace: true })}
-            onMove={mayOperate ? (shard) => open('move', { shard }) : undefined}
+            onMove={canOperate ? (shard) => open('move', { shard }) : undefined}
           />
         ) : (
-          <Empty>{state.answers.isLoading ? 'Loading…' : 'No node is reporting its shards.'}</Empty>
+          <EmptyState>{state.answers.isLoading ? 'Loading…' : 'No node is reporting its shards.'}</EmptyState>
         )}
       </Panel>
-      {mayOperate && search.do !== undefined && (
-        <ActionOf
+      {canOperate && search.do !== undefined && (
+        <RegionActionDialog
           key={`${search.do} ${search.node}`}
           action={search.do}
           region={region}
@@ -187,5 +209,5 @@ function stored(sizes: readonly (bigint | undefined)[]): string | undefined {
   const known = sizes.filter((size) => size !== undefined);
   return known.length === 0
     ? undefined
-    : `${bytes(known.reduce((all, size) => all + size, 0n))} across all nodes`;
+    : `${formatBytes(known.reduce((all, size) => all + size, 0n))} across all nodes`;
 }

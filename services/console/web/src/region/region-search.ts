@@ -1,27 +1,27 @@
-// What the address of a region's page says: which dialog is open, and how lists are sorted.
+// URL search parameters of the region page: the open dialog and the sort order.
 
-import { choice, positive, text } from '../text/address';
+import { enumParam, positiveIntParam, textParam } from '../text/address';
 
 export const ACTIONS = ['drain', 'undo', 'move', 'replace', 'remove', 'restore', 'replicas'] as const;
 
 export type Action = (typeof ACTIONS)[number];
 
 export interface RegionSearch {
-  /** The dialog that is open. */
+  /** The open dialog. */
   do?: Action | undefined;
-  /** The node that it is about. */
+  /** The node that the dialog applies to. */
   node?: number | undefined;
-  /** The shard that it is about, as `us/3`. */
+  /** The shard that the dialog applies to, such as `us/3`. */
   shard?: string | undefined;
-  /** How the shards are sorted. */
+  /** The sort order of the shard table. */
   sort?: string | undefined;
 }
 
 export function parseRegionSearch(search: Record<string, unknown>): RegionSearch {
   return {
-    do: choice(search.do, ACTIONS),
-    node: positive(search.node),
-    shard: text(search.shard),
-    sort: text(search.sort),
+    do: enumParam(search.do, ACTIONS),
+    node: positiveIntParam(search.node),
+    shard: textParam(search.shard),
+    sort: textParam(search.sort),
   };
 }

@@ -1,10 +1,10 @@
 import { useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { ActionDialog } from '../ui/action-dialog';
 import { TextField } from '../ui/text-field';
 import type { ActionProps } from './actions';
-import { ofReplacement } from './forecast';
+import { forecastReplacement } from './forecast';
 import { ForecastText } from './forecast-text';
 
 const FIELDS = [
@@ -18,8 +18,10 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 type Name = (typeof FIELDS)[number][0];
 type Values = Record<Name, string>;
 
-/** What is wrong with a field. A node that was admitted with another disk than its own never comes, and its number is gone. */
-function wrong(name: Name, value: string, cluster: string | undefined): string | undefined {
+/**
+ * Validates a field. A node admitted with the wrong disk UUID can never join, and its ID cannot be reused.
+ */
+function fieldError(name: Name, value: string, cluster: string | undefined): string | undefined {
   if (value === '') return undefined;
   if (name === 'node') return /^[1-9]\d*$/.test(value) ? undefined : 'Enter a whole number, 1 or greater.';
   if (name !== 'disk')
@@ -32,17 +34,20 @@ function wrong(name: Name, value: string, cluster: string | undefined): string |
     : undefined;
 }
 
-/** Admits a new node in the place of one whose disk is gone. */
+/** Adds a new node to replace one whose disk is lost. */
 export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { node: number }) {
-  const add = useAct(ClusterService.method.addNode);
+  const add = useRpcMutation(ClusterService.method.addNode);
   const highest = Math.max(0, ...(state.topology.data?.nodes.map(({ id }) => id) ?? []));
   const [values, setValues] = useState<Values>({ node: '', disk: '', peer: '', client: '' });
-  const given = { ...values, node: values.node === '' && highest > 0 ? String(highest + 1) : values.node };
+  const fieldValues = {
+    ...values,
+    node: values.node === '' && highest > 0 ? String(highest + 1) : values.node,
+  };
   const cluster = state.topology.data?.clusterUuid;
   const isReady = FIELDS.every(
-    ([name]) => given[name] !== '' && wrong(name, given[name], cluster) === undefined,
+    ([name]) => fieldValues[name] !== '' && fieldError(name, fieldValues[name], cluster) === undefined,
   );
-  const forecast = ofReplacement(node, state);
+  const forecast = forecastReplacement(node, state);
   return (
     <ActionDialog
       title={`Replace ${state.nameOf(node)}`}
@@ -52,28 +57,28 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
           ? [
               'node',
               'add',
-              given.node,
+              fieldValues.node,
               '--region',
               region.name,
               '--disk',
-              given.disk,
+              fieldValues.disk,
               '--peer',
-              given.peer,
+              fieldValues.peer,
               '--client',
-              given.client,
+              fieldValues.client,
               '--replaces',
               String(node),
             ]
           : undefined
       }
       confirm={state.nameOf(node)}
-      isReady={isReady && forecast.refusal === undefined}
-      act={add}
+      isReady={isReady && forecast.rejection === undefined}
+      mutation={add}
       onRun={() => {
-        const { disk: diskUuid, peer, client } = given;
+        const { disk: diskUuid, peer, client } = fieldValues;
         add.run(
           {
-            node: Number(given.node),
+            node: Number(fieldValues.node),
             region: region.name,
             diskUuid,
             peer,
@@ -98,8 +103,8 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
           key={name}
           label={label}
           hint={hint}
-          error={wrong(name, given[name], cluster)}
-          value={given[name]}
+          error={fieldError(name, fieldValues[name], cluster)}
+          value={fieldValues[name]}
           onChange={(to) => setValues({ ...values, [name]: to.trim() })}
         />
       ))}

@@ -1,5 +1,5 @@
-// What is left of a region that lost a majority of its disks, and what to ask for so that it goes on. The same plan as that of
-// `meridian region restore`.
+// Plans the restore of a region that lost a majority of its disks: the recoverable data and the request to
+// send. The plan matches that of `meridian region restore`.
 
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import type {
@@ -11,128 +11,142 @@ import type {
 } from '../gen/meridian/v1/cluster_pb';
 import { type Origin, type PastShards, PastShardsSchema } from '../gen/meridian/v1/common_pb';
 
-/** What a node said of itself. */
-export interface Said {
+/** One node's responses about its own state. */
+export interface NodeReport {
   shards: ListShardsResponse;
   topology: GetTopologyResponse;
-  /** Absent where it is not ready, as a survivor may be. */
+  /** `undefined` if the node is not ready, which can happen to a survivor. */
   lag: GetLagResponse | undefined;
 }
 
-/** What is left of a shard. */
-export interface Recovered {
+/** The recoverable part of a shard. */
+export interface RecoveredShard {
   number: number;
-  /** The last entry that somebody who answers holds. */
+  /** The last entry stored on any responding node. */
   through: bigint;
-  /** Who; undefined: nobody holds any of it. */
+  /** The node that stores it, or `undefined` if no node has any of the shard. */
   node: number | undefined;
   region: string | undefined;
 }
 
-export interface Plan {
+export interface RestorePlan {
   request: MessageInitShape<typeof RestoreRegionRequestSchema> & {
     voters: number[];
     lost: number[];
     past: PastShards[];
   };
-  /** The nodes that found the next incarnation. */
+  /** The nodes that bootstrap the next incarnation. */
   founders: number[];
-  shards: Recovered[];
-  /** What was told of and nobody who answers has; undefined: nobody who answers can say. */
+  shards: RecoveredShard[];
+  /** Data that the region reported but no responding node has. `undefined` if unknown. */
   missing: { events: bigint; bytes: bigint } | undefined;
-  /** Nodes, of any region, that did not answer: they may have more. */
-  silent: number[];
-  /** So many of those that decide are left that it will be refused, unless a shard alone has lost its majority. */
+  /** Nodes in any region that did not respond and may have more data. */
+  unreachable: number[];
+  /**
+   * Whether a majority of voters survives. If so, the restore is rejected unless a shard has lost its own
+   * majority.
+   */
   hasMajority: boolean;
 }
 
-export function plan(
+export function planRestore(
   topology: GetTopologyResponse,
   region: Region,
   lostNodes: readonly number[],
-  said: readonly Said[],
-): Plan {
+  reports: readonly NodeReport[],
+): RestorePlan {
   const nodes = topology.nodes.filter((node) => node.region === region.name).map((node) => node.id);
   const lost = [...new Set(lostNodes)].sort((a, b) => a - b);
   const founders = nodes.filter((node) => !lost.includes(node));
-  const voters = votersOf(region, nodes, lost, said);
-  const answers = new Set(said.map(({ shards }) => shards.node));
+  const voters = votersOf(region, nodes, lost, reports);
+  const respondents = new Set(reports.map(({ shards }) => shards.node));
   return {
     request: {
       region: region.name,
       incarnation: region.incarnation,
       voters,
       lost,
-      past: past(topology, region, founders, said),
+      past: pastShards(topology, region, founders, reports),
     },
     founders,
-    shards: Array.from({ length: region.shards }, (_, number) => recovered(topology, region, number, said)),
-    missing: missing(region.name, said),
-    silent: topology.nodes
+    shards: Array.from({ length: region.shards }, (_, number) =>
+      recovered(topology, region, number, reports),
+    ),
+    missing: missing(region.name, reports),
+    unreachable: topology.nodes
       .map((node) => node.id)
-      .filter((node) => !answers.has(node) && !lost.includes(node)),
-    hasMajority: !isLostSet(voters, lost),
+      .filter((node) => !respondents.has(node) && !lost.includes(node)),
+    hasMajority: !hasLostMajority(voters, lost),
   };
 }
 
-function isLostSet(set: readonly number[], lost: readonly number[]): boolean {
+function hasLostMajority(set: readonly number[], lost: readonly number[]): boolean {
   return 2 * set.filter((node) => !lost.includes(node)).length <= set.length;
 }
 
 /**
- * Who decides in the region: the catalog looks at one set, and refuses where more than half of it is left. So that is one of a survivor
- * who knows of a majority, if there is one; else one that is lost. Where nobody knows, all nodes that the catalog has.
+ * Chooses the voter set for the request. The catalog checks one set and rejects the restore if a majority of
+ * it survives. A set with a surviving majority is preferred, then a lost set, then all nodes in the catalog.
  */
-function votersOf(region: Region, nodes: number[], lost: readonly number[], said: readonly Said[]): number[] {
-  const survivors = said.filter(({ shards }) => shards.region === region.name);
+function votersOf(
+  region: Region,
+  nodes: number[],
+  lost: readonly number[],
+  reports: readonly NodeReport[],
+): number[] {
+  const survivors = reports.filter(({ shards }) => shards.region === region.name);
   const known = survivors
     .map(({ topology }) => topology.deciders.map((set) => set.nodes))
     .filter((sets) => sets.length > 0);
-  // Both must agree where one set replaces another. Who was away while others came to decide knows old ones.
-  const deciding = known.find((sets) => !sets.some((set) => isLostSet(set, lost)));
-  if (deciding !== undefined) return lostShard(region, survivors, lost) ?? deciding[0] ?? nodes;
-  return known.flat().find((set) => isLostSet(set, lost)) ?? nodes;
+  // During a reconfiguration both sets need a majority. A node that was down may know only outdated sets.
+  const survivingSets = known.find((sets) => !sets.some((set) => hasLostMajority(set, lost)));
+  if (survivingSets !== undefined) return lostShard(region, survivors, lost) ?? survivingSets[0] ?? nodes;
+  return known.flat().find((set) => hasLostMajority(set, lost)) ?? nodes;
 }
 
-/** A set of replicas without a majority, as it is known last. */
+/** Returns the latest known replica set of a shard that has lost its majority. */
 function lostShard(
   region: Region,
-  survivors: readonly Said[],
+  survivors: readonly NodeReport[],
   lost: readonly number[],
 ): number[] | undefined {
   const newest = new Map<string, { version: number; members: number[] }>();
   for (const { origin, number, version, members } of survivors.flatMap(({ shards }) => shards.shards)) {
-    // A copy of what another region writes is there again.
+    // A mirrored shard can be fetched from its origin again.
     if (members.length === 0 || origin?.region !== region.id) continue;
     const key = `${origin.incarnation} ${number}`;
     if (version >= (newest.get(key)?.version ?? 0)) newest.set(key, { version, members });
   }
-  return [...newest.values()].map(({ members }) => members).find((members) => isLostSet(members, lost));
+  return [...newest.values()].map(({ members }) => members).find((members) => hasLostMajority(members, lost));
 }
 
-/** How far a node holds a shard. What is applied was committed, in every copy. */
-function held({ shards }: Said, origin: Pick<Origin, 'region' | 'incarnation'>, number: number): bigint {
-  const found = shards.shards.find(
+/** Returns a node's last applied entry of a shard. Applied entries are committed, on mirrors too. */
+function held(
+  { shards }: NodeReport,
+  origin: Pick<Origin, 'region' | 'incarnation'>,
+  number: number,
+): bigint {
+  const results = shards.shards.find(
     (shard) =>
       shard.number === number &&
       shard.origin?.region === origin.region &&
       shard.origin.incarnation === origin.incarnation,
   );
-  return found?.applied ?? 0n;
+  return results?.applied ?? 0n;
 }
 
-/** The longest that anyone holds of a shard. */
+/** Finds the node that stores the most entries of a shard. */
 function recovered(
   topology: GetTopologyResponse,
   region: Region,
   number: number,
-  said: readonly Said[],
-): Recovered {
+  reports: readonly NodeReport[],
+): RecoveredShard {
   const origin = { region: region.id, incarnation: region.incarnation };
   let best: { through: bigint; node: number } | undefined;
-  for (const one of said) {
-    const through = held(one, origin, number);
-    const node = one.shards.node;
+  for (const entry of reports) {
+    const through = held(entry, origin, number);
+    const node = entry.shards.node;
     const isBetter =
       best === undefined || through > best.through || (through === best.through && node < best.node);
     if (through > 0n && isBetter) best = { through, node };
@@ -145,35 +159,42 @@ function recovered(
   };
 }
 
-/** Of every incarnation that is over once this one of `region` is: how far anyone holds its shards, and what the founders lack of that. */
-function past(
+/**
+ * For each incarnation that has ended, including the current one of `region`, returns how far its shards are
+ * stored and how much the founders lack.
+ */
+function pastShards(
   topology: GetTopologyResponse,
   region: Region,
   founders: readonly number[],
-  said: readonly Said[],
+  reports: readonly NodeReport[],
 ): PastShards[] {
-  const over = topology.regions.flatMap((row) => {
+  const endedIncarnations = topology.regions.flatMap((row) => {
     const ended = row.incarnation - (row.id === region.id ? 0 : 1);
-    return Array.from({ length: ended }, (_, at) => ({
-      origin: { region: row.id, incarnation: at + 1 },
+    return Array.from({ length: ended }, (_, index) => ({
+      origin: { region: row.id, incarnation: index + 1 },
       shards: row.shards,
     }));
   });
-  return over.map(({ origin, shards }) => {
-    const all = said.map((one) => ({
-      node: one.shards.node,
-      held: Array.from({ length: shards }, (_, number) => held(one, origin, number)),
+  return endedIncarnations.map(({ origin, shards }) => {
+    const all = reports.map((entry) => ({
+      node: entry.shards.node,
+      held: Array.from({ length: shards }, (_, number) => held(entry, origin, number)),
     }));
     const longest = (of: typeof all) =>
-      Array.from({ length: shards }, (_, at) => of.reduce((most, one) => larger(most, one.held[at]), 0n));
+      Array.from({ length: shards }, (_, index) =>
+        of.reduce((max, entry) => larger(max, entry.held[index]), 0n),
+      );
     const through = longest(all);
-    const lacks = (held: readonly bigint[]) => through.map((end, at) => end - (held[at] ?? 0n));
-    const holders = all.filter((one) => founders.includes(one.node) && one.held.some((end) => end > 0n));
+    const lacks = (held: readonly bigint[]) => through.map((end, index) => end - (held[index] ?? 0n));
+    const holders = all.filter(
+      (entry) => founders.includes(entry.node) && entry.held.some((end) => end > 0n),
+    );
     return create(PastShardsSchema, {
       origin,
       through,
-      holders: holders.map((one) => ({ node: one.node, lacks: lacks(one.held) })),
-      elsewhereLacks: lacks(longest(all.filter((one) => !founders.includes(one.node)))),
+      holders: holders.map((entry) => ({ node: entry.node, lacks: lacks(entry.held) })),
+      elsewhereLacks: lacks(longest(all.filter((entry) => !founders.includes(entry.node)))),
     });
   });
 }
@@ -182,12 +203,14 @@ function larger(a: bigint, b: bigint | undefined): bigint {
   return b !== undefined && b > a ? b : a;
 }
 
-/** What the region last told of and no other has: the least that any other region lacks, by what its links were last told. */
-function missing(region: string, said: readonly Said[]): Plan['missing'] {
-  // A survivor has it.
-  if (said.some(({ shards }) => shards.region === region)) return { events: 0n, bytes: 0n };
+/**
+ * Estimates the data that only the lost region had: the smallest backlog that any other region last recorded.
+ */
+function missing(region: string, reports: readonly NodeReport[]): RestorePlan['missing'] {
+  // A surviving node of the region has the data.
+  if (reports.some(({ shards }) => shards.region === region)) return { events: 0n, bytes: 0n };
   const lacks = new Map<string, { events: bigint; bytes: bigint }>();
-  for (const { shards, lag } of said) {
+  for (const { shards, lag } of reports) {
     for (const { origin, backlog } of lag?.inbound ?? []) {
       if (origin !== region) continue;
       const known = lacks.get(shards.region) ?? { events: 0n, bytes: 0n };
@@ -197,8 +220,8 @@ function missing(region: string, said: readonly Said[]): Plan['missing'] {
       });
     }
   }
-  return [...lacks.values()].reduce<Plan['missing']>(
-    (least, one) => (least === undefined || one.events < least.events ? one : least),
+  return [...lacks.values()].reduce<RestorePlan['missing']>(
+    (min, entry) => (min === undefined || entry.events < min.events ? entry : min),
     undefined,
   );
 }

@@ -1,8 +1,8 @@
 import { useMemo } from 'react';
 import type { NodeNames } from '../cluster/node-names';
-import { count, counted } from '../text/human';
+import { formatCount, pluralise } from '../text/human';
 import { type Column, DataTable } from '../ui/data-table';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import type { Replica, ShardRow } from './shards';
 
 interface ShardsTableProps {
@@ -10,20 +10,20 @@ interface ShardsTableProps {
   nameOf: NodeNames;
   sort: string | undefined;
   onSort: (sort: string | undefined) => void;
-  /** Absent: the caller may not. */
+  /** `undefined` if the caller cannot move replicas. */
   onMove: ((shard: string) => void) | undefined;
 }
 
 export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableProps) {
   const columns = useMemo<Column<ShardRow>[]>(() => {
-    const shown: Column<ShardRow>[] = [
+    const tableColumns: Column<ShardRow>[] = [
       {
         id: 'shard',
         header: 'Shard',
         sortBy: ({ name }) => name,
         cell: ({ name, isOwn }) => (
-          <span className="whole">
-            {name} {!isOwn && <span className="fine">mirror</span>}
+          <span className="nowrap">
+            {name} {!isOwn && <span className="muted">mirror</span>}
           </span>
         ),
       },
@@ -31,7 +31,8 @@ export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableP
         id: 'leader',
         header: 'Leader',
         sortBy: ({ leader }) => leader,
-        cell: ({ leader }) => (leader === undefined ? <State tone="bad">none</State> : nameOf(leader)),
+        cell: ({ leader }) =>
+          leader === undefined ? <StatusBadge tone="bad">none</StatusBadge> : nameOf(leader),
       },
       {
         id: 'replicas',
@@ -39,9 +40,9 @@ export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableP
         cell: ({ replicas }) => {
           const followers = replicas.filter(({ role }) => role !== 'leader');
           return followers.length === 0 ? (
-            <span className="fine">none</span>
+            <span className="muted">none</span>
           ) : (
-            followers.map((one) => <Follower key={one.node} name={nameOf(one.node)} replica={one} />)
+            followers.map((entry) => <Follower key={entry.node} name={nameOf(entry.node)} replica={entry} />)
           );
         },
       },
@@ -50,14 +51,14 @@ export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableP
         header: 'Entries',
         numeric: true,
         sortBy: ({ end }) => end,
-        cell: ({ end }) => count(end),
+        cell: ({ end }) => formatCount(end),
       },
       {
         id: 'epoch',
         header: 'Epoch',
         numeric: true,
         sortBy: ({ epoch }) => epoch,
-        cell: ({ epoch }) => count(epoch),
+        cell: ({ epoch }) => formatCount(epoch),
       },
       {
         id: 'state',
@@ -65,16 +66,16 @@ export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableP
         sortBy: ({ isChanging }) => Number(isChanging),
         cell: ({ isChanging, replicas }) =>
           replicas.some(({ isDamaged }) => isDamaged) ? (
-            <State tone="bad">damaged</State>
+            <StatusBadge tone="bad">damaged</StatusBadge>
           ) : isChanging ? (
-            <State tone="busy">reconfiguring</State>
+            <StatusBadge tone="busy">reconfiguring</StatusBadge>
           ) : (
             ''
           ),
       },
     ];
     if (onMove !== undefined) {
-      shown.push({
+      tableColumns.push({
         id: 'actions',
         header: 'Actions',
         cell: ({ name }) => (
@@ -89,7 +90,7 @@ export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableP
         ),
       });
     }
-    return shown;
+    return tableColumns;
   }, [nameOf, onMove]);
   return (
     <DataTable
@@ -110,17 +111,17 @@ function Follower({
   name: string;
   replica: Replica;
 }) {
-  const is = isLearner ? 'joining' : role === 'idle' ? 'idle' : undefined;
-  const far =
+  const roleNote = isLearner ? 'joining' : role === 'idle' ? 'idle' : undefined;
+  const lagText =
     lacks === undefined
       ? 'lag unknown'
       : lacks === 0n
         ? undefined
-        : `${counted(lacks, 'entry', 'entries')} behind`;
-  const more = [is, far, isDamaged && 'damaged'].filter(Boolean).join(', ');
+        : `${pluralise(lacks, 'entry', 'entries')} behind`;
+  const more = [roleNote, lagText, isDamaged && 'damaged'].filter(Boolean).join(', ');
   return (
-    <div className="whole">
-      {name} {more !== '' && <span className="fine">{more}</span>}
+    <div className="nowrap">
+      {name} {more !== '' && <span className="muted">{more}</span>}
     </div>
   );
 }

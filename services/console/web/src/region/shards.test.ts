@@ -1,6 +1,6 @@
 import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
-import { NUMBERS } from '../cluster/node-names';
+import { numberedName } from '../cluster/node-names';
 import {
   ListShardsResponseSchema,
   NodeSchema,
@@ -9,7 +9,14 @@ import {
   Shard_Role,
   ShardSchema,
 } from '../gen/meridian/v1/cluster_pb';
-import { moveNodes, ofDrain, ofMove, ofRemoval, ofReplication, targets } from './forecast';
+import {
+  forecastDrain,
+  forecastMove,
+  forecastRemoval,
+  forecastReplication,
+  moveNodes,
+  targets,
+} from './forecast';
 import { shardRows } from './shards';
 
 const REGIONS = [
@@ -27,18 +34,18 @@ const shard = (
     role: Shard_Role.FOLLOWER,
     ...more,
   });
-const said = (node: number, shards: Shard[]) =>
+const reported = (node: number, shards: Shard[]) =>
   create(ListShardsResponseSchema, { node, region: 'us', shards });
 
-test("a region's own shards come first, named as the command line does", () => {
-  const rows = shardRows(REGIONS, [said(1, [shard(1, 2), shard(2, 2), shard(1, 1), shard(9, 1)])]);
+test('lists local shards first, with their CLI names', () => {
+  const rows = shardRows(REGIONS, [reported(1, [shard(1, 2), shard(2, 2), shard(1, 1), shard(9, 1)])]);
   expect(rows.map(({ name }) => name)).toEqual(['us/0', 'eu@1/0', 'eu/0', 'r9.1/0']);
 });
 
-test('each node tells its own replica, and who heard last tells the set and the leader', () => {
+test('takes members and leader from the newest report', () => {
   const [row] = shardRows(REGIONS, [
-    said(1, [shard(2, 2, { appended: 90n, leader: 2, epoch: 4, version: 1 })]),
-    said(2, [
+    reported(1, [shard(2, 2, { appended: 90n, leader: 2, epoch: 4, version: 1 })]),
+    reported(2, [
       shard(2, 2, {
         appended: 100n,
         leader: 2,
@@ -50,7 +57,7 @@ test('each node tells its own replica, and who heard last tells the set and the 
         changing: true,
       }),
     ]),
-    said(4, [shard(2, 2, { appended: 0n, role: Shard_Role.NOT_HERE, version: 1 })]),
+    reported(4, [shard(2, 2, { appended: 0n, role: Shard_Role.NOT_HERE, version: 1 })]),
   ]);
   expect(row).toMatchObject({ leader: 2, epoch: 5, isChanging: true, end: 100n });
   expect(row?.replicas.map(({ node, role, lacks, isLearner }) => [node, role, lacks, isLearner])).toEqual([
@@ -64,38 +71,39 @@ test('each node tells its own replica, and who heard last tells the set and the 
 const node = (id: number, draining = false) =>
   create(NodeSchema, { id, region: 'us', live: true, joined: true, draining });
 
-test('what placement refuses is told before', () => {
-  const shards = shardRows(REGIONS, [said(1, [shard(2, 2, { leader: 1, epoch: 1 })])]);
-  const known = { nodes: [node(1), node(2)], shards, replication: 2, nameOf: NUMBERS };
-  expect(ofDrain(1, known).refusal).toContain('Add a node first');
-  expect(ofDrain(1, { ...known, nodes: [node(1), node(2), node(3)] }).refusal).toBeUndefined();
-  expect(ofDrain(1, known).says[0]).toContain('has 1 replica and leads 1 shard');
-  expect(ofRemoval(1, known).refusal).toContain('Drain it and wait');
-  expect(ofRemoval(3, { ...known, nodes: [node(3)] }).refusal).toContain('Drain it first');
-  expect(ofRemoval(3, { ...known, nodes: [node(3, true)] }).refusal).toBeUndefined();
-  expect(ofReplication(3, known).refusal).toContain('Add nodes first');
-  expect(ofReplication(1, known).refusal).toBeUndefined();
+test('predicts the rejections of placement', () => {
+  const shards = shardRows(REGIONS, [reported(1, [shard(2, 2, { leader: 1, epoch: 1 })])]);
+  const known = { nodes: [node(1), node(2)], shards, replication: 2, nameOf: numberedName };
+  expect(forecastDrain(1, known).rejection).toContain('Add a node first');
+  expect(forecastDrain(1, { ...known, nodes: [node(1), node(2), node(3)] }).rejection).toBeUndefined();
+  expect(forecastDrain(1, known).effects[0]).toContain('has 1 replica and leads 1 shard');
+  expect(forecastRemoval(1, known).rejection).toContain('Drain it and wait');
+  expect(forecastRemoval(3, { ...known, nodes: [node(3)] }).rejection).toContain('Drain it first');
+  expect(forecastRemoval(3, { ...known, nodes: [node(3, true)] }).rejection).toBeUndefined();
+  expect(forecastReplication(3, known).rejection).toContain('Add nodes first');
+  expect(forecastReplication(1, known).rejection).toBeUndefined();
 });
 
-test('a replica moves to an active node that has none', () => {
-  const [row] = shardRows(REGIONS, [said(1, [shard(2, 2, { leader: 1, epoch: 1 })])]);
+test('moves a replica only to an active node without one', () => {
+  const [row] = shardRows(REGIONS, [reported(1, [shard(2, 2, { leader: 1, epoch: 1 })])]);
   if (row === undefined) throw new Error('no row');
   expect(targets(row, [node(1), node(2), node(3), node(4, true)]).map(({ id }) => id)).toEqual([3]);
-  expect(ofMove(row, 1, 3, NUMBERS).says[1]).toContain('pauses');
+  expect(forecastMove(row, 1, 3, numberedName).effects[1]).toContain('pauses');
 });
 
 function rowOf(more: Parameters<typeof shard>[2]) {
-  const [row] = shardRows(REGIONS, [said(1, [shard(2, 2, more)])]);
+  const [row] = shardRows(REGIONS, [reported(1, [shard(2, 2, more)])]);
   if (row === undefined) throw new Error('no row');
   return row;
 }
 
 test('a move is not offered until a change of the replica set has settled', () => {
-  const refusal = (more: Parameters<typeof shard>[2]) => ofMove(rowOf(more), 2, 3, NUMBERS).refusal;
-  expect(refusal({ changing: true })).toContain('are changing');
-  expect(refusal({ leader: 1, changing: true })).toContain('are changing');
-  expect(refusal({ leader: 1, changing: true, learner: 4 })).toBeUndefined();
-  expect(refusal({ leader: 1 })).toBeUndefined();
+  const rejection = (more: Parameters<typeof shard>[2]) =>
+    forecastMove(rowOf(more), 2, 3, numberedName).rejection;
+  expect(rejection({ changing: true })).toContain('are changing');
+  expect(rejection({ leader: 1, changing: true })).toContain('are changing');
+  expect(rejection({ leader: 1, changing: true, learner: 4 })).toBeUndefined();
+  expect(rejection({ leader: 1 })).toBeUndefined();
 });
 
 test('a move drops a selected node that is no longer eligible', () => {

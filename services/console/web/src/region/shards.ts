@@ -1,50 +1,50 @@
-// The shards that a region holds, from what each of its nodes says of its own replicas.
+// Builds the rows of a region's shard table from each node's report of its replicas.
 
 import { type ListShardsResponse, type Region, type Shard, Shard_Role } from '../gen/meridian/v1/cluster_pb';
 
 export interface Replica {
   node: number;
   role: 'leader' | 'follower' | 'idle' | 'unknown';
-  /** How many entries it lacks that the furthest one has; undefined: the node does not say. */
+  /** The number of entries behind the most advanced replica, if reported. */
   lacks: bigint | undefined;
   isDamaged: boolean;
-  /** It is being brought up to join the others. */
+  /** Whether the replica is catching up before it becomes a member. */
   isLearner: boolean;
 }
 
 export interface ShardRow {
-  /** As `meridian shard` has it: `us/3`, `us@1/3` where that incarnation is over. */
+  /** The name used by `meridian shard`: `us/3`, or `us@1/3` for an ended incarnation. */
   name: string;
-  /** The region writes it itself. */
+  /** Whether this region is the shard's origin. */
   isOwn: boolean;
   origin: { region: number; incarnation: number };
   number: number;
-  /** Undefined: nobody leads. */
+  /** `undefined` if the shard has no leader. */
   leader: number | undefined;
   epoch: number;
   isChanging: boolean;
-  /** How far the furthest replica is. */
+  /** The last entry of the most advanced replica. */
   end: bigint;
-  /** The leader first. */
+  /** The replicas, leader first. */
   replicas: Replica[];
 }
 
-/** What one node says of a shard. */
-interface Said {
+/** One node's report of a shard. */
+interface ShardReport {
   node: number;
   shard: Shard;
 }
 
-export function shardRows(regions: readonly Region[], answers: readonly ListShardsResponse[]): ShardRow[] {
-  const shards = new Map<string, Said[]>();
-  for (const { node, shards: told } of answers) {
-    for (const shard of told) {
+export function shardRows(regions: readonly Region[], responses: readonly ListShardsResponse[]): ShardRow[] {
+  const shards = new Map<string, ShardReport[]>();
+  for (const { node, shards: received } of responses) {
+    for (const shard of received) {
       const key = `${shard.origin?.region} ${shard.origin?.incarnation} ${shard.number}`;
       shards.set(key, [...(shards.get(key) ?? []), { node, shard }]);
     }
   }
-  const here = answers[0]?.region;
-  const rows = [...shards.values()].map((said) => row(regions, here, said));
+  const localRegion = responses[0]?.region;
+  const rows = [...shards.values()].map((reports) => row(regions, localRegion, reports));
   return rows.sort(
     (a, b) =>
       Number(b.isOwn) - Number(a.isOwn) ||
@@ -54,17 +54,21 @@ export function shardRows(regions: readonly Region[], answers: readonly ListShar
   );
 }
 
-function row(regions: readonly Region[], here: string | undefined, said: readonly Said[]): ShardRow {
-  const newest = largest(said, ({ shard }) => shard.version);
-  // A node that heard of a later leadership knows better who leads.
-  const leading = largest(said, ({ shard }) => shard.epoch + (shard.leader === undefined ? 0 : 0.5));
+function row(
+  regions: readonly Region[],
+  localRegion: string | undefined,
+  reports: readonly ShardReport[],
+): ShardRow {
+  const newest = largest(reports, ({ shard }) => shard.version);
+  // The report with the highest epoch is the most reliable about the leader.
+  const leading = largest(reports, ({ shard }) => shard.epoch + (shard.leader === undefined ? 0 : 0.5));
   const { origin = { region: 0, incarnation: 0 }, number, members, learner } = newest.shard;
   const region = regions.find(({ id }) => id === origin.region);
-  const end = said.map(({ shard }) => shard.appended).reduce(larger, 0n);
+  const end = reports.map(({ shard }) => shard.appended).reduce(larger, 0n);
   const nodes = learner === undefined ? members : [...members, learner];
   const leader = leading.shard.leader;
   const replicas = nodes.map((node): Replica => {
-    const own = said.find((one) => one.node === node)?.shard;
+    const own = reports.find((entry) => entry.node === node)?.shard;
     const isHere = own !== undefined && own.role !== Shard_Role.NOT_HERE;
     return {
       node,
@@ -75,32 +79,32 @@ function row(regions: readonly Region[], here: string | undefined, said: readonl
     };
   });
   return {
-    name: `${writer(region, origin)}/${number}`,
-    isOwn: region !== undefined && region.name === here,
+    name: `${originName(region, origin)}/${number}`,
+    isOwn: region !== undefined && region.name === localRegion,
     origin: { region: origin.region, incarnation: origin.incarnation },
     number,
     leader,
     epoch: leading.shard.epoch,
-    isChanging: said.some(({ shard }) => shard.changing),
+    isChanging: reports.some(({ shard }) => shard.changing),
     end,
     replicas: replicas.sort((a, b) => Number(b.node === leader) - Number(a.node === leader)),
   };
 }
 
-/** Who writes a shard, as people name it. */
-function writer(region: Region | undefined, origin: { region: number; incarnation: number }): string {
+/** Returns the display name of a shard's origin. */
+function originName(region: Region | undefined, origin: { region: number; incarnation: number }): string {
   if (region === undefined) return `r${origin.region}.${origin.incarnation}`;
   return region.incarnation === origin.incarnation ? region.name : `${region.name}@${origin.incarnation}`;
 }
 
-function role(said: Shard_Role | undefined): Replica['role'] {
-  if (said === Shard_Role.IDLE) return 'idle';
-  // A node that takes itself for the leader after another has taken over will hear of it.
-  return said === Shard_Role.FOLLOWER || said === Shard_Role.LEADER ? 'follower' : 'unknown';
+function role(reports: Shard_Role | undefined): Replica['role'] {
+  if (reports === Shard_Role.IDLE) return 'idle';
+  // A deposed leader that has not noticed yet will become a follower.
+  return reports === Shard_Role.FOLLOWER || reports === Shard_Role.LEADER ? 'follower' : 'unknown';
 }
 
-function largest(said: readonly Said[], by: (one: Said) => number): Said {
-  return said.reduce((best, one) => (by(one) > by(best) ? one : best));
+function largest(reports: readonly ShardReport[], by: (entry: ShardReport) => number): ShardReport {
+  return reports.reduce((best, entry) => (by(entry) > by(best) ? entry : best));
 }
 
 function larger(a: bigint, b: bigint): bigint {

@@ -1,62 +1,62 @@
-// One region as its own nodes know it.
+// A hook that loads a region's state from its own nodes.
 
 import { useMemo } from 'react';
-import { type Reading, useRead, useReadEach } from '../api/calls';
-import type { World } from '../cluster/history';
-import { nodeState, spokesman } from '../cluster/node-state';
+import { type QueryResult, useNodeQueries, useRpcQuery } from '../api/calls';
+import type { Overview } from '../cluster/history';
+import { nodeState, pickRegionNode } from '../cluster/node-state';
 import { useNodeNames } from '../cluster/use-node-names';
-import { useWorld } from '../cluster/use-world';
+import { useOverview } from '../cluster/use-world';
 import { ClusterService, type GetTopologyResponse, type WorldRegion } from '../gen/meridian/v1/cluster_pb';
-import type { Known } from './forecast';
+import type { RegionSnapshot } from './forecast';
 import { shardRows } from './shards';
 
-const EVERY = 2000;
+const POLL_INTERVAL_MS = 2000;
 
-export interface RegionState extends Known {
-  world: Reading<World>;
+export interface RegionState extends RegionSnapshot {
+  overview: QueryResult<Overview>;
   region: WorldRegion | undefined;
-  topology: Reading<GetTopologyResponse>;
-  /** The nodes that may answer. */
-  asked: readonly number[];
-  /** The shards as far as anybody says; `trouble` where nobody does. */
-  answers: Reading<unknown>;
+  topology: QueryResult<GetTopologyResponse>;
+  /** The nodes that are queried because they may respond. */
+  requested: readonly number[];
+  /** The state of the shard queries. `apiError` is set only if no node responds. */
+  answers: QueryResult<unknown>;
 }
 
 export function useRegion(name: string): RegionState {
-  const world = useWorld();
+  const overview = useOverview();
   const nameOf = useNodeNames();
-  const region = world.data?.now.regions.find((row) => row.name === name);
+  const region = overview.data?.now.regions.find((row) => row.name === name);
   const nodes = useMemo(() => region?.nodes.flatMap(({ node }) => node ?? []) ?? [], [region]);
-  const asked = nodes
+  const requested = nodes
     .filter((node) => ['live', 'draining', 'unknown'].includes(nodeState(node)))
     .map((node) => node.id);
-  const topology = useRead(
+  const topology = useRpcQuery(
     ClusterService.method.getTopology,
     {},
-    { node: spokesman(nodes, name), every: EVERY, enabled: nodes.length > 0 },
+    { node: pickRegionNode(nodes, name), refetchIntervalMs: POLL_INTERVAL_MS, enabled: nodes.length > 0 },
   );
-  const readings = useReadEach(ClusterService.method.listShards, {}, asked, {
-    every: EVERY,
+  const readings = useNodeQueries(ClusterService.method.listShards, {}, requested, {
+    refetchIntervalMs: POLL_INTERVAL_MS,
     timeoutMs: 5000,
   });
-  const told = readings.flatMap(({ data }) => data ?? []);
-  const silent = readings.find(({ trouble }) => trouble !== undefined);
+  const received = readings.flatMap(({ data }) => data ?? []);
+  const unreachable = readings.find(({ apiError }) => apiError !== undefined);
   return {
-    world,
+    overview,
     region,
     topology,
-    asked,
+    requested,
     nodes,
     nameOf,
     replication: topology.data?.replication ?? 0,
-    shards: shardRows(topology.data?.regions ?? [], told),
+    shards: shardRows(topology.data?.regions ?? [], received),
     answers: {
-      data: told.length > 0 ? told : undefined,
+      data: received.length > 0 ? received : undefined,
       at: Math.max(0, ...readings.map(({ at }) => at)),
-      trouble: told.length > 0 ? undefined : silent?.trouble,
-      isLoading: readings.some(({ isLoading }) => isLoading) && told.length === 0,
-      again: () => {
-        for (const { again } of readings) again();
+      apiError: received.length > 0 ? undefined : unreachable?.apiError,
+      isLoading: readings.some(({ isLoading }) => isLoading) && received.length === 0,
+      refetch: () => {
+        for (const { refetch } of readings) refetch();
       },
     },
   };

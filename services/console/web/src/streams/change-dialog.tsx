@@ -1,122 +1,128 @@
 import { useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
-import { day } from '../text/moments';
+import { formatLocalDate } from '../text/moments';
 import { ActionDialog } from '../ui/action-dialog';
-import { TroubleNote } from '../ui/trouble-note';
-import { lossesText } from './kept/losses';
-import { useLosses } from './kept/use-losses';
+import { ErrorAlert } from '../ui/trouble-note';
+import { formatDeletions } from './kept/losses';
+import { useDeletionPreview } from './kept/use-losses';
 import { LabelsField } from './labels-field';
-import { minRegionsError, minRegionsOf, minRegionsText } from './min-regions';
+import { minRegionsError, minRegionsText, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
 import { PartitionsField } from './partitions-field';
-import { anyKeepsLess, ownOf, ownTexts, ownWords } from './region-retention';
+import { overrideArgs, overrideForms, parseOverrides, reducesAnyRetention } from './region-retention';
 import { RegionRetentionFields } from './region-retention-fields';
-import { ageError, ageText, retentionOf, retentionWords, sizeError, sizeText } from './retention';
+import { ageError, ageText, parseRetention, retentionArgs, sizeError, sizeText } from './retention';
 import { RetentionFields } from './retention-fields';
-import { labelsText, parseLabels, partitionsError, updateWords } from './settings';
-import { useTenantWords } from './tenants';
+import { labelsText, parseLabels, partitionsError, updateArgs } from './settings';
+import { useTenantArgs } from './tenants';
 
 export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () => void }) {
-  const update = useAct(StreamService.method.updateStream);
-  // As it was when the form was opened: what somebody else changes meanwhile is not to be undone by it.
+  const update = useRpcMutation(StreamService.method.updateStream);
+  // The stream as it was when the form opened, so that saving cannot undo a concurrent change.
   const [before, setBefore] = useState(stream);
   const [partitions, setPartitions] = useState(String(before.settings?.partitions ?? 1));
   const [labels, setLabels] = useState(labelsText(before.settings?.labels ?? {}));
   const [age, setAge] = useState(ageText(before.settings?.retentionMs));
   const [size, setSize] = useState(sizeText(before.settings?.retentionBytes));
-  const [own, setOwn] = useState(ownTexts(before.settings?.regionRetention));
+  const [overrides, setOverrides] = useState(overrideForms(before.settings?.regionRetention));
   const [regions, setRegions] = useState(minRegionsText(before.settings?.minRegions));
   const { settings, name } = before;
-  const regionRetention = ownOf(own);
-  const isKept =
+  const regionRetention = parseOverrides(overrides);
+  const isRetentionValid =
     ageError(age) === undefined && sizeError(size) === undefined && regionRetention !== undefined;
-  const kept = {
+  const retention = {
     retentionMs: undefined,
     retentionBytes: undefined,
     regionRetention: { ...regionRetention },
-    ...(isKept && retentionOf(age, size)),
+    ...(isRetentionValid && parseRetention(age, size)),
   };
-  const isLess = isKept && settings !== undefined && anyKeepsLess(settings, kept);
-  const isOther =
-    isKept &&
+  const isRetentionReduced =
+    isRetentionValid && settings !== undefined && reducesAnyRetention(settings, retention);
+  const isRetentionChanged =
+    isRetentionValid &&
     settings !== undefined &&
-    [...retentionWords(settings, kept), ...ownWords(settings, kept)].length > 0;
-  const wanted = { partitions: settings?.partitions ?? 1, ...kept };
-  const losses = useLosses(
-    { ...(name && { stream: name }), whatIf: { case: 'settings', value: wanted } },
-    { enabled: isOther },
+    [...retentionArgs(settings, retention), ...overrideArgs(settings, retention)].length > 0;
+  const desired = { partitions: settings?.partitions ?? 1, ...retention };
+  const losses = useDeletionPreview(
+    { ...(name && { stream: name }), whatIf: { case: 'settings', value: desired } },
+    { enabled: isRetentionChanged },
   );
-  const ofTenant = useTenantWords(name?.tenant ?? '');
+  const tenantArgs = useTenantArgs(name?.tenant ?? '');
   if (settings === undefined || name === undefined) return null;
-  const read = parseLabels(labels);
-  const isOvertaken = stream.version !== before.version;
-  const takeOver = () => {
+  const parsedLabels = parseLabels(labels);
+  const hasConflict = stream.version !== before.version;
+  const reload = () => {
     setBefore(stream);
     setPartitions(String(stream.settings?.partitions ?? 1));
     setLabels(labelsText(stream.settings?.labels ?? {}));
     setAge(ageText(stream.settings?.retentionMs));
     setSize(sizeText(stream.settings?.retentionBytes));
-    setOwn(ownTexts(stream.settings?.regionRetention));
+    setOverrides(overrideForms(stream.settings?.regionRetention));
     setRegions(minRegionsText(stream.settings?.minRegions));
     update.reset();
   };
   const isReady =
     partitionsError(partitions, settings.partitions) === undefined &&
-    typeof read !== 'string' &&
-    isKept &&
+    typeof parsedLabels !== 'string' &&
+    isRetentionValid &&
     minRegionsError(regions) === undefined;
-  const promised = { ...kept, minRegions: minRegionsOf(regions) };
-  const words = isReady ? updateWords(name.stream, settings, partitions, read, promised) : [];
-  const isAsking = isLess && !losses.isSettled;
-  const lost = isLess && !isAsking ? lossesText(losses) : undefined;
-  const isChanged = words.length > 3;
+  const guarantees = { ...retention, minRegions: parseMinRegions(regions) };
+  const args = isReady ? updateArgs(name.stream, settings, partitions, parsedLabels, guarantees) : [];
+  const isQuerying = isRetentionReduced && !losses.isSettled;
+  const lost = isRetentionReduced && !isQuerying ? formatDeletions(losses) : undefined;
+  const isChanged = args.length > 3;
   return (
     <ActionDialog
       title={`Edit ${name.stream}`}
       verb="Save"
-      command={isChanged ? [...words, ...ofTenant] : undefined}
-      isReady={isReady && isChanged && !isOvertaken && !isAsking}
-      confirm={isAsking || lost !== undefined ? name.stream : undefined}
-      act={update}
+      command={isChanged ? [...args, ...tenantArgs] : undefined}
+      isReady={isReady && isChanged && !hasConflict && !isQuerying}
+      confirm={isQuerying || lost !== undefined ? name.stream : undefined}
+      mutation={update}
       onRun={() => {
-        if (typeof read === 'string') return;
-        const changed = { ...settings, partitions: Number(partitions), labels: { ...read }, ...promised };
+        if (typeof parsedLabels === 'string') return;
+        const changed = {
+          ...settings,
+          partitions: Number(partitions),
+          labels: { ...parsedLabels },
+          ...guarantees,
+        };
         const request = { stream: name, settings: changed, hasRegionRetention: true, hasMinRegions: true };
         update.run({ ...request, expectedVersion: before.version }, onClose);
       }}
       onClose={onClose}
     >
-      {isOvertaken && (
-        <div className="old" role="status">
+      {hasConflict && (
+        <div className="notice" role="status">
           <p>Another user changed this stream while you were editing it.</p>
-          <button type="button" onClick={takeOver}>
+          <button type="button" onClick={reload}>
             Discard my changes and reload
           </button>
         </div>
       )}
-      <PartitionsField value={partitions} least={settings.partitions} onChange={setPartitions} />
+      <PartitionsField value={partitions} min={settings.partitions} onChange={setPartitions} />
       {Number(partitions) > settings.partitions && (
         <p>Adding partitions maps many keys to different partitions. Existing events are not moved.</p>
       )}
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
-      <RegionRetentionFields value={own} onChange={setOwn} />
-      {isOther && (
+      <RegionRetentionFields value={overrides} onChange={setOverrides} />
+      {isRetentionChanged && (
         <div className="stack" role="status">
           {losses.answers.map(
             ({ region, diskFullAtMs }) =>
               diskFullAtMs !== undefined && (
                 <p key={region} className="wrong">
-                  At the current rate, a disk in region {region} will be full on {day(diskFullAtMs)}, before
-                  this retention setting deletes any events.
+                  At the current rate, a disk in region {region} will be full on{' '}
+                  {formatLocalDate(diskFullAtMs)}, before this retention setting deletes any events.
                 </p>
               ),
           )}
-          {isAsking && <p>Checking which events each region would delete…</p>}
+          {isQuerying && <p>Checking which events each region would delete…</p>}
           {lost !== undefined && <p>This change immediately and permanently deletes {lost}.</p>}
         </div>
       )}
-      {isLess && <TroubleNote trouble={losses.trouble} />}
+      {isRetentionReduced && <ErrorAlert apiError={losses.apiError} />}
       <MinRegionsField value={regions} onChange={setRegions} />
       <LabelsField value={labels} onChange={setLabels} />
     </ActionDialog>

@@ -1,42 +1,42 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { type CreateStreamResponse, StreamService } from '../gen/meridian/v1/streams_pb';
 import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
 import { TextField } from '../ui/text-field';
 import { LabelsField } from './labels-field';
-import { minRegionsError, minRegionsOf } from './min-regions';
+import { minRegionsError, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
 import { PartitionsField } from './partitions-field';
-import { ageError, retentionOf, sizeError } from './retention';
+import { ageError, parseRetention, sizeError } from './retention';
 import { RetentionFields } from './retention-fields';
-import { createWords, nameError, parseLabels, partitionsError } from './settings';
-import { useTenantWords } from './tenants';
-import { Unheard } from './unheard';
+import { createArgs, nameError, parseLabels, partitionsError } from './settings';
+import { useTenantArgs } from './tenants';
+import { UnconfirmedNodes } from './unheard';
 
-/** For so long the node may wait for others to hear of a change. */
-export const SPREAD_MS = 5000n;
+/** How long the node may wait for other nodes to confirm a change. */
+export const PROPAGATION_TIMEOUT_MS = 5000n;
 
 interface CreateDialogProps {
   tenant: string;
-  /** What was searched for in vain is often what is wanted. */
-  proposed: string | undefined;
+  /** The initial name. A search that found nothing is often the name to create. */
+  initial: string | undefined;
   onClose: () => void;
 }
 
-export function CreateDialog({ tenant, proposed = '', onClose }: CreateDialogProps) {
+export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProps) {
   const navigate = useNavigate();
-  const create = useAct(StreamService.method.createStream);
-  const [name, setName] = useState(nameError(proposed) === undefined ? proposed : '');
+  const create = useRpcMutation(StreamService.method.createStream);
+  const [name, setName] = useState(nameError(initial) === undefined ? initial : '');
   const [partitions, setPartitions] = useState('4');
   const [labels, setLabels] = useState('');
   const [age, setAge] = useState('');
   const [size, setSize] = useState('');
   const [regions, setRegions] = useState('');
-  const [made, setMade] = useState<CreateStreamResponse>();
-  const ofTenant = useTenantWords(tenant);
-  const read = parseLabels(labels);
+  const [created, setCreated] = useState<CreateStreamResponse>();
+  const tenantArgs = useTenantArgs(tenant);
+  const parsedLabels = parseLabels(labels);
   const isReady =
     name !== '' &&
     nameError(name) === undefined &&
@@ -44,21 +44,21 @@ export function CreateDialog({ tenant, proposed = '', onClose }: CreateDialogPro
     ageError(age) === undefined &&
     sizeError(size) === undefined &&
     minRegionsError(regions) === undefined &&
-    typeof read !== 'string';
-  const promised = { ...retentionOf(age, size), minRegions: minRegionsOf(regions) };
+    typeof parsedLabels !== 'string';
+  const guarantees = { ...parseRetention(age, size), minRegions: parseMinRegions(regions) };
   const show = () => void navigate({ to: '/streams/$tenant/$stream', params: { tenant, stream: name } });
 
-  if (made !== undefined) {
+  if (created !== undefined) {
     return (
       <Dialog
-        title={made.created ? `Stream ${name} created` : `Stream ${name} already exists`}
+        title={created.created ? `Stream ${name} created` : `Stream ${name} already exists`}
         onClose={onClose}
       >
         <div className="stack">
-          {!made.created && <p>The existing stream has the same settings. Nothing was changed.</p>}
-          <Unheard
-            nodes={made.unheard}
-            meanwhile="A node accepts events for the stream once it has applied the change."
+          {!created.created && <p>The existing stream has the same settings. Nothing was changed.</p>}
+          <UnconfirmedNodes
+            nodes={created.unheard}
+            consequence="A node accepts events for the stream once it has applied the change."
           />
           <footer className="dialog-foot">
             <button type="button" className="primary" data-first onClick={show}>
@@ -73,16 +73,21 @@ export function CreateDialog({ tenant, proposed = '', onClose }: CreateDialogPro
     <ActionDialog
       title="Create stream"
       verb="Create"
-      command={isReady ? [...createWords(name, partitions, read, promised), ...ofTenant] : undefined}
+      command={
+        isReady ? [...createArgs(name, partitions, parsedLabels, guarantees), ...tenantArgs] : undefined
+      }
       isReady={isReady}
-      act={create}
+      mutation={create}
       onRun={() => {
-        if (typeof read === 'string') return;
-        const settings = { partitions: Number(partitions), labels: { ...read }, ...promised };
-        create.run({ stream: { tenant, stream: name }, settings, timeoutMs: SPREAD_MS }, (answer) => {
-          if (answer.created && answer.unheard.length === 0) show();
-          else setMade(answer);
-        });
+        if (typeof parsedLabels === 'string') return;
+        const settings = { partitions: Number(partitions), labels: { ...parsedLabels }, ...guarantees };
+        create.run(
+          { stream: { tenant, stream: name }, settings, timeoutMs: PROPAGATION_TIMEOUT_MS },
+          (response) => {
+            if (response.created && response.unheard.length === 0) show();
+            else setCreated(response);
+          },
+        );
       }}
       onClose={onClose}
     >
@@ -90,7 +95,7 @@ export function CreateDialog({ tenant, proposed = '', onClose }: CreateDialogPro
         label="Name"
         hint={`The stream is created in tenant ${tenant}. Allowed characters: a-z A-Z 0-9 . _ -`}
         error={nameError(name)}
-        isFirst
+        hasInitialFocus
         isRequired
         value={name}
         onChange={setName}

@@ -1,32 +1,32 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useAct, useRead } from '../api/calls';
+import { useRpcMutation, useRpcQuery } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { type Stream, StreamService, type UnheardNode } from '../gen/meridian/v1/streams_pb';
-import { bytes, counted } from '../text/human';
+import { formatBytes, pluralise } from '../text/human';
 import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
-import { SPREAD_MS } from './create-dialog';
-import { look } from './growth';
-import { useTenantWords } from './tenants';
-import { Unheard } from './unheard';
+import { PROPAGATION_TIMEOUT_MS } from './create-dialog';
+import { sampleSizes } from './growth';
+import { useTenantArgs } from './tenants';
+import { UnconfirmedNodes } from './unheard';
 
 export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose: () => void }) {
-  // The one that the question was about, whoever has its name by the time it is answered.
+  // Pin the stream's ID, in case the name is reused before the user confirms.
   const [{ name, id }] = useState(now);
   const navigate = useNavigate();
-  const remove = useAct(StreamService.method.deleteStream);
-  const { data } = useRead(ClusterService.method.listLanes, { stream: name });
+  const remove = useRpcMutation(StreamService.method.deleteStream);
+  const { data } = useRpcQuery(ClusterService.method.listLanes, { stream: name });
   const [unheard, setUnheard] = useState<readonly UnheardNode[]>();
   const [tenant, stream] = [name?.tenant ?? '', name?.stream ?? ''];
-  const ofTenant = useTenantWords(tenant);
+  const tenantArgs = useTenantArgs(tenant);
   const leave = () => void navigate({ to: '/streams', search: { tenant } });
   if (unheard !== undefined) {
     return (
       <Dialog title={`Stream ${stream} deleted`} onClose={leave}>
-        <Unheard
+        <UnconfirmedNodes
           nodes={unheard}
-          meanwhile="A node can still accept events for the stream until it applies the deletion. Those events are retained and listed under Deleted streams."
+          consequence="A node can still accept events for the stream until it applies the deletion. Those events are retained and listed under Deleted streams."
         />
       </Dialog>
     );
@@ -40,19 +40,19 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
       </Dialog>
     );
   }
-  const sizes = data && [...look(data.lanes, 0).sizes.values()];
+  const sizes = data && [...sampleSizes(data.lanes, 0).sizes.values()];
   const sum = (part: 'events' | 'bytes') => (sizes ?? []).reduce((all, size) => all + size[part], 0n);
   return (
     <ActionDialog
       title={`Delete ${stream}`}
       verb="Delete permanently"
-      command={['stream', 'delete', stream, ...ofTenant]}
+      command={['stream', 'delete', stream, ...tenantArgs]}
       confirm={stream}
-      act={remove}
+      mutation={remove}
       onRun={() =>
-        remove.run({ stream: name, streamId: id, timeoutMs: SPREAD_MS }, (answer) => {
-          if (answer.unheard.length === 0) leave();
-          else setUnheard(answer.unheard);
+        remove.run({ stream: name, streamId: id, timeoutMs: PROPAGATION_TIMEOUT_MS }, (response) => {
+          if (response.unheard.length === 0) leave();
+          else setUnheard(response.unheard);
         })
       }
       onClose={onClose}
@@ -61,7 +61,7 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
         The stream (ID {String(id)}) and all its events will be deleted in every region
         {sizes === undefined
           ? '.'
-          : `: ${counted(sum('events'), 'event')}, ${bytes(sum('bytes'))} in this region alone.`}{' '}
+          : `: ${pluralise(sum('events'), 'event')}, ${formatBytes(sum('bytes'))} in this region alone.`}{' '}
         Its publishers and consumers will get errors.
       </p>
     </ActionDialog>

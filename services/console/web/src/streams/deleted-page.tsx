@@ -1,24 +1,24 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
-import { useAct } from '../api/calls';
+import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
-import { useMay } from '../api/permissions';
-import { listed } from '../cluster/node-names';
+import { useHasPermission } from '../api/permissions';
+import { formatList } from '../cluster/node-names';
 import { useNodeNames } from '../cluster/use-node-names';
 import { StreamService } from '../gen/meridian/v1/streams_pb';
-import { count, counted } from '../text/human';
+import { formatCount, pluralise } from '../text/human';
 import { ActionDialog } from '../ui/action-dialog';
 import { CommandLine } from '../ui/command-line';
-import { OldNote } from '../ui/old-note';
-import { Empty, Page, Panel } from '../ui/page';
+import { StaleDataNotice } from '../ui/old-note';
+import { EmptyState, Page, Panel } from '../ui/page';
 import { Time } from '../ui/time';
 import { type DeletionRow, deletionRow } from './deletions';
 import { StreamsTabs } from './streams-tabs';
 import { TenantSelect } from './tenant-select';
-import { SYSTEM, useTenant, useTenantWords } from './tenants';
+import { SYSTEM_TENANT, useTenant, useTenantArgs } from './tenants';
 
 const route = getRouteApi('/streams/deleted');
 
-/** Streams that were deleted while a region had no word of it, and what it took for them since. */
+/** Lists deleted streams for which a disconnected region may have accepted more events. */
 export function DeletedPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
@@ -49,25 +49,25 @@ interface DeletionsProps {
 }
 
 function Deletions({ tenant, forget, onForget, onTenant }: DeletionsProps) {
-  const maySettle = useMay('manage-streams', `${tenant}/*`) && tenant !== SYSTEM;
+  const canSettle = useHasPermission('manage-streams', `${tenant}/*`) && tenant !== SYSTEM_TENANT;
   const deletions = usePages(
     StreamService.method.listDeletions,
     (pageToken) => ({ tenant, pageToken }),
     ({ deletions: rows, nextPageToken }) => ({ rows: rows.map(deletionRow), next: nextPageToken }),
-    { all: true, enabled: maySettle },
+    { all: true, enabled: canSettle },
   );
-  const { rows, isLoading, trouble } = deletions;
-  const chosen = rows.find(({ id }) => Number(id) === forget);
+  const { rows, isLoading, apiError } = deletions;
+  const selected = rows.find(({ id }) => Number(id) === forget);
   return (
     <Panel
       title={`Deleted streams in tenant ${tenant}`}
-      beside={<TenantSelect tenant={tenant} onChange={onTenant} />}
+      headerExtra={<TenantSelect tenant={tenant} onChange={onTenant} />}
     >
       <p>
         A disconnected region keeps accepting events for a deleted stream until it learns of the deletion.
         Those events are retained here until you republish or discard them.
       </p>
-      <OldNote reading={{ data: isLoading ? undefined : rows, at: deletions.at, trouble }} />
+      <StaleDataNotice query={{ data: isLoading ? undefined : rows, at: deletions.at, apiError }} />
       {rows.map((row) => (
         <DeletedStream
           key={String(row.id)}
@@ -77,10 +77,10 @@ function Deletions({ tenant, forget, onForget, onTenant }: DeletionsProps) {
         />
       ))}
       {rows.length === 0 && !isLoading && (
-        <Empty>All nodes have applied all deletions, and no events arrived after a deletion.</Empty>
+        <EmptyState>All nodes have applied all deletions, and no events arrived after a deletion.</EmptyState>
       )}
-      {chosen !== undefined && (
-        <ForgetDialog row={chosen} tenant={tenant} onClose={() => onForget(undefined)} />
+      {selected !== undefined && (
+        <ForgetDialog row={selected} tenant={tenant} onClose={() => onForget(undefined)} />
       )}
     </Panel>
   );
@@ -95,37 +95,39 @@ interface DeletedStreamProps {
 function DeletedStream({ row, tenant, onForget }: DeletedStreamProps) {
   const { id, name, events, regions, deletion } = row;
   const nameOf = useNodeNames();
-  const ofTenant = useTenantWords(tenant);
+  const tenantArgs = useTenantArgs(tenant);
   return (
     <section className="stack" aria-label={name}>
       <div className="row">
         <h3 className="name">{name}</h3>
-        <span className="fine">
+        <span className="muted">
           ID {String(id)}, deleted <Time at={deletion.deletedAtMs} />
         </span>
       </div>
       {deletion.unheard.length > 0 && (
         <p>
           The deletion is not yet confirmed by{' '}
-          {listed(deletion.unheard.map((node) => `${nameOf(node.id)} in ${node.region}`))}.
+          {formatList(deletion.unheard.map((node) => `${nameOf(node.id)} in ${node.region}`))}.
         </p>
       )}
       {events > 0n ? (
         <>
           <p>
-            {counted(events, 'event')} arrived after the deletion:{' '}
+            {pluralise(events, 'event')} arrived after the deletion:{' '}
             {regions
               .filter(([, since]) => since > 0n)
-              .map(([region, since]) => `${count(since)} in ${region}`)
+              .map(([region, since]) => `${formatCount(since)} in ${region}`)
               .join(', ')}
             .
           </p>
-          <p className="fine">
+          <p className="muted">
             To read these events, and to republish them
             {deletion.recreatedAs === 0n && ' to a stream with the same or another name'}:
           </p>
-          <CommandLine words={['consume', name, '--deleted', String(id), '--until-caught-up', ...ofTenant]} />
-          <CommandLine words={['stream', 'recover', String(id), ...ofTenant]} />
+          <CommandLine
+            words={['consume', name, '--deleted', String(id), '--until-caught-up', ...tenantArgs]}
+          />
+          <CommandLine words={['stream', 'recover', String(id), ...tenantArgs]} />
           <div className="row">
             <button type="button" onClick={onForget}>
               Discard events…
@@ -138,27 +140,27 @@ function DeletedStream({ row, tenant, onForget }: DeletedStreamProps) {
           </div>
         </>
       ) : (
-        <p className="fine">This region has no record of events that arrived after the deletion.</p>
+        <p className="muted">This region has no record of events that arrived after the deletion.</p>
       )}
     </section>
   );
 }
 
 function ForgetDialog({ row, tenant, onClose }: { row: DeletionRow; tenant: string; onClose: () => void }) {
-  const settle = useAct(StreamService.method.settleDeletion);
-  const ofTenant = useTenantWords(tenant);
+  const settle = useRpcMutation(StreamService.method.settleDeletion);
+  const tenantArgs = useTenantArgs(tenant);
   const { id, name, events, deletion } = row;
   return (
     <ActionDialog
       title={`Discard events of ${name}`}
       verb="Discard permanently"
-      command={['stream', 'forget', String(id), ...ofTenant]}
+      command={['stream', 'forget', String(id), ...tenantArgs]}
       confirm={name}
-      act={settle}
+      mutation={settle}
       onRun={() => settle.run({ tenant, streamId: id, strays: deletion.strays }, onClose)}
       onClose={onClose}
     >
-      <p>{counted(events, 'event')} that arrived after the deletion will be deleted in every region.</p>
+      <p>{pluralise(events, 'event')} that arrived after the deletion will be deleted in every region.</p>
     </ActionDialog>
   );
 }

@@ -3,7 +3,7 @@ import { expect, test } from 'vitest';
 import { DeletionSchema } from '../gen/meridian/v1/streams_pb';
 import { deletionRow } from './deletions';
 
-test('a deletion counts by region what came after it', () => {
+test('counts events after a deletion by region', () => {
   const stray = (originRegion: string, first: bigint, next: bigint) => ({ originRegion, first, next });
   const row = deletionRow(
     create(DeletionSchema, {

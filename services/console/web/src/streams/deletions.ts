@@ -1,4 +1,4 @@
-// Deleted streams that some node may not have heard of, and the events that regions took for them since.
+// Summarises unconfirmed stream deletions and the events that regions accepted after them.
 
 import type { Deletion } from '../gen/meridian/v1/streams_pb';
 
@@ -6,7 +6,7 @@ export interface DeletionRow {
   id: bigint;
   name: string;
   deletion: Deletion;
-  /** Regions that may not have heard, or hold events that came after the deletion, with how many. */
+  /** Regions that have not confirmed the deletion or accepted events after it, with the event count. */
   regions: readonly (readonly [region: string, events: bigint])[];
   events: bigint;
 }

@@ -1,14 +1,14 @@
 import { expect, test } from 'vitest';
-import { look, rate, rates } from './growth';
+import { rate, rates, sampleSizes } from './growth';
 
 const lane = (originRegion: string, end: number, start = 0) =>
   ({ originRegion, start: BigInt(start), end: BigInt(end), bytes: BigInt(end * 10) }) as never;
 
-test('a region grows by what its lanes do', () => {
+test("computes a region's rate from its lanes", () => {
   const looks = [
-    look([lane('us', 5), lane('us', 5)], 1000),
-    look([lane('us', 5), lane('us', 15), lane('eu', 4)], 3000),
-    look([lane('us', 5), lane('us', 15), lane('eu', 4)], 5000),
+    sampleSizes([lane('us', 5), lane('us', 5)], 1000),
+    sampleSizes([lane('us', 5), lane('us', 15), lane('eu', 4)], 3000),
+    sampleSizes([lane('us', 5), lane('us', 15), lane('eu', 4)], 5000),
   ];
   expect(looks[1]?.sizes.get('us')).toEqual({ events: 20n, bytes: 200n });
   expect(rate(looks[0], looks[1], 'us')).toEqual({ events: 5, bytes: 50 });

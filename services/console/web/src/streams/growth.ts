@@ -1,4 +1,4 @@
-// How fast a stream grows: two looks at the ends of its lanes tell it.
+// Computes a stream's publish rate from successive samples of its lane sizes.
 
 import type { ListLanesResponse } from '../gen/meridian/v1/cluster_pb';
 
@@ -7,13 +7,13 @@ export interface Size {
   bytes: bigint;
 }
 
-/** What each region had written at one time, by its name. */
-export interface Look {
+/** The stream's size per origin region at one time. */
+export interface SizeSample {
   atMs: number;
   sizes: ReadonlyMap<string, Size>;
 }
 
-export function look(lanes: ListLanesResponse['lanes'], atMs: number): Look {
+export function sampleSizes(lanes: ListLanesResponse['lanes'], atMs: number): SizeSample {
   const sizes = new Map<string, Size>();
   for (const { originRegion, start, end, bytes } of lanes) {
     const { events, bytes: before } = sizes.get(originRegion) ?? { events: 0n, bytes: 0n };
@@ -22,10 +22,10 @@ export function look(lanes: ListLanesResponse['lanes'], atMs: number): Look {
   return { atMs, sizes };
 }
 
-/** Events and bytes a second of a region between two looks. Undefined: nobody can tell. */
+/** Returns a region's events and bytes per second between two samples, if known. */
 export function rate(
-  before: Look | undefined,
-  now: Look | undefined,
+  before: SizeSample | undefined,
+  now: SizeSample | undefined,
   region: string,
 ): { events: number; bytes: number } | undefined {
   const [then, size] = [before?.sizes.get(region), now?.sizes.get(region)];
@@ -38,7 +38,7 @@ export function rate(
   };
 }
 
-/** Events a second between each two looks, oldest first. */
-export function rates(looks: readonly Look[], region: string): (number | undefined)[] {
-  return looks.slice(1).map((now, at) => rate(looks[at], now, region)?.events);
+/** Returns the events per second between consecutive samples, oldest first. */
+export function rates(looks: readonly SizeSample[], region: string): (number | undefined)[] {
+  return looks.slice(1).map((now, index) => rate(looks[index], now, region)?.events);
 }

@@ -1,7 +1,7 @@
 import { Field } from '../ui/field';
 import { parseLabels } from './settings';
 
-/** Labels, KEY=VALUE a line. */
+/** A field for labels, one KEY=VALUE per line. */
 export function LabelsField({ value, onChange }: { value: string; onChange: (value: string) => void }) {
   const read = parseLabels(value);
   return (

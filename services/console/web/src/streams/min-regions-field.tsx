@@ -1,7 +1,7 @@
 import { TextField } from '../ui/text-field';
 import { minRegionsError } from './min-regions';
 
-/** In how many regions an event is before it is acknowledged. */
+/** A field for the number of regions that must store an event before it is acknowledged. */
 export function MinRegionsField({ value, onChange }: { value: string; onChange: (value: string) => void }) {
   return (
     <TextField

@@ -1,27 +1,27 @@
 import { expect, test } from 'vitest';
 import {
+  describeMinRegions,
+  minRegionsArgs,
   minRegionsError,
-  minRegionsOf,
-  minRegionsSaid,
   minRegionsText,
-  minRegionsWords,
+  parseMinRegions,
 } from './min-regions';
 
-test('a number of regions is read as it was written', () => {
-  for (const regions of [0, 1, 3]) expect(minRegionsOf(minRegionsText(regions))).toBe(regions);
+test('round-trips the number of regions', () => {
+  for (const regions of [0, 1, 3]) expect(parseMinRegions(minRegionsText(regions))).toBe(regions);
   expect(['', ' 2 ', '0'].map(minRegionsError)).toEqual(Array(3).fill(undefined));
   for (const bad of ['-1', '1.5', 'two', '1e2', '99999999999'])
     expect(minRegionsError(bad), bad).toBeDefined();
 });
 
-test('the option says only what changes', () => {
-  expect(minRegionsWords(undefined, 2)).toEqual(['--min-regions', '2']);
-  expect(minRegionsWords(2, 0)).toEqual(['--min-regions', '0']);
-  expect([minRegionsWords(2, 2), minRegionsWords(0)]).toEqual([[], []]);
+test('passes the option only if the value changes', () => {
+  expect(minRegionsArgs(undefined, 2)).toEqual(['--min-regions', '2']);
+  expect(minRegionsArgs(2, 0)).toEqual(['--min-regions', '0']);
+  expect([minRegionsArgs(2, 2), minRegionsArgs(0)]).toEqual([[], []]);
 });
 
-test('it is told where it is set', () => {
-  expect([0, 1, 2].map(minRegionsSaid)).toEqual([
+test('describes the setting only if it is set', () => {
+  expect([0, 1, 2].map(describeMinRegions)).toEqual([
     undefined,
     'after 1 region has stored the event on disk',
     'after 2 regions have stored the event on disk',

@@ -1,33 +1,35 @@
-// In how many regions an event is before it is acknowledged: what is typed, and the same as an option of the command.
+// Parses and formats the minimum number of regions for acknowledgement, and builds its CLI argument.
 
-import { counted } from '../text/human';
+import { pluralise } from '../text/human';
 
-/** So many nodes a cluster can have. How many regions it has is for the node to say. */
-const MOST = 32_767;
+/** The maximum number of nodes in a cluster. The node checks the actual number of regions. */
+const MAX_REGIONS = 32_767;
 
-/** What is wrong with a number of regions; undefined: nothing, as where it is left out. */
+/** Returns an error message if the number is invalid. Empty input is valid. */
 export function minRegionsError(text: string): string | undefined {
-  return /^\s*\d*\s*$/.test(text) && Number(text) <= MOST ? undefined : 'Enter a whole number, such as 2.';
+  return /^\s*\d*\s*$/.test(text) && Number(text) <= MAX_REGIONS
+    ? undefined
+    : 'Enter a whole number, such as 2.';
 }
 
-/** Reads one that is right. 0: as publishers ask. */
-export function minRegionsOf(text: string): number {
+/** Parses valid input. 0 lets publishers decide. */
+export function parseMinRegions(text: string): number {
   return Number(text);
 }
 
-/** As it is typed. */
+/** Formats the setting for an input field. */
 export function minRegionsText(regions = 0): string {
   return regions === 0 ? '' : String(regions);
 }
 
-/** The option that changes one into the other. */
-export function minRegionsWords(before = 0, after = 0): string[] {
+/** Returns the CLI arguments that change `before` into `after`. */
+export function minRegionsArgs(before = 0, after = 0): string[] {
   return before === after ? [] : ['--min-regions', String(after)];
 }
 
-/** `after 2 regions have stored the event on disk`; undefined: as publishers ask. */
-export function minRegionsSaid(regions = 0): string | undefined {
+/** For example `after 2 regions have stored the event on disk`. `undefined` if publishers decide. */
+export function describeMinRegions(regions = 0): string | undefined {
   return regions === 0
     ? undefined
-    : `after ${counted(regions, 'region')} ${regions === 1 ? 'has' : 'have'} stored the event on disk`;
+    : `after ${pluralise(regions, 'region')} ${regions === 1 ? 'has' : 'have'} stored the event on disk`;
 }

@@ -1,26 +1,26 @@
 import { Field } from '../ui/field';
-import { MOST_PARTITIONS, partitionsError } from './settings';
+import { MAX_PARTITIONS, partitionsError } from './settings';
 
 interface PartitionsFieldProps {
   value: string;
-  /** As many as there are. */
-  least?: number;
+  /** The current partition count, which cannot be reduced. */
+  min?: number;
   onChange: (value: string) => void;
 }
 
-export function PartitionsField({ value, least = 1, onChange }: PartitionsFieldProps) {
+export function PartitionsField({ value, min = 1, onChange }: PartitionsFieldProps) {
   return (
     <Field
       label="Partitions"
       hint="Events with the same key go to the same partition and stay in order. You can add partitions later, but not remove them."
-      error={partitionsError(value, least)}
+      error={partitionsError(value, min)}
     >
       {(control) => (
         <input
           {...control}
           type="number"
-          min={least}
-          max={MOST_PARTITIONS}
+          min={min}
+          max={MAX_PARTITIONS}
           required
           value={value}
           onChange={(event) => onChange(event.target.value)}

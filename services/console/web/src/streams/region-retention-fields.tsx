@@ -1,21 +1,21 @@
 import { useTopology } from '../cluster/use-topology';
 import { TextField } from '../ui/text-field';
-import type { OwnText, OwnTexts } from './region-retention';
+import type { OverrideForm, OverrideForms } from './region-retention';
 import { ageError, sizeError } from './retention';
 
 interface RegionRetentionFieldsProps {
-  value: OwnTexts;
-  onChange: (value: OwnTexts) => void;
+  value: OverrideForms;
+  onChange: (value: OverrideForms) => void;
 }
 
-/** Which regions keep longer or shorter, more or less, than the others. */
+/** Fields for per-region retention overrides. */
 export function RegionRetentionFields({ value, onChange }: RegionRetentionFieldsProps) {
   const known = useTopology().data?.regions.map(({ name }) => name) ?? [];
   const regions = [...new Set([...known, ...value.keys()])];
-  const put = (region: string, own: OwnText | undefined) => {
+  const put = (region: string, regionOverride: OverrideForm | undefined) => {
     const changed = new Map(value);
-    if (own === undefined) changed.delete(region);
-    else changed.set(region, own);
+    if (regionOverride === undefined) changed.delete(region);
+    else changed.set(region, regionOverride);
     onChange(changed);
   };
   if (regions.length === 0) return null;
@@ -23,34 +23,34 @@ export function RegionRetentionFields({ value, onChange }: RegionRetentionFields
     <fieldset>
       <legend>Per-region retention overrides</legend>
       {regions.map((region) => {
-        const own = value.get(region);
+        const regionOverride = value.get(region);
         return (
           <div key={region}>
             <label className="check">
               <input
                 type="checkbox"
-                checked={own !== undefined}
+                checked={regionOverride !== undefined}
                 onChange={({ target }) => put(region, target.checked ? { age: '', size: '' } : undefined)}
               />
               {region}
             </label>
-            {own !== undefined && (
+            {regionOverride !== undefined && (
               <div className="fields">
                 <TextField
                   label={`Retention time in ${region}`}
                   hint="For example 1d, or forever."
                   placeholder="stream default"
-                  error={ageError(own.age, true)}
-                  value={own.age}
-                  onChange={(age) => put(region, { ...own, age })}
+                  error={ageError(regionOverride.age, true)}
+                  value={regionOverride.age}
+                  onChange={(age) => put(region, { ...regionOverride, age })}
                 />
                 <TextField
                   label={`Retention size in ${region}`}
                   hint="Per lane. For example 1GiB, or all for no limit."
                   placeholder="stream default"
-                  error={sizeError(own.size, true)}
-                  value={own.size}
-                  onChange={(size) => put(region, { ...own, size })}
+                  error={sizeError(regionOverride.size, true)}
+                  value={regionOverride.size}
+                  onChange={(size) => put(region, { ...regionOverride, size })}
                 />
               </div>
             )}

@@ -1,49 +1,65 @@
-// What single regions keep, if not the same as the others: what is typed, and the same as options of a command.
+// Parses and compares per-region retention overrides, and builds the equivalent CLI arguments.
 
 import { create } from '@bufbuild/protobuf';
 import { type RegionRetention, RegionRetentionSchema } from '../gen/meridian/v1/streams_pb';
-import { ageError, ageText, keepsLess, type Retention, retentionOf, sizeError, sizeText } from './retention';
+import {
+  ageError,
+  ageText,
+  parseRetention,
+  type Retention,
+  reducesRetention,
+  sizeError,
+  sizeText,
+} from './retention';
 
-/** By region. What is absent is as in the others. */
-type OwnRetentions = Readonly<Record<string, Retention>>;
-/** All that a stream's settings say of it. */
-export type Keeping = Retention & { regionRetention?: OwnRetentions };
+/** Overrides by region. A missing value falls back to the stream's default. */
+type RegionOverrides = Readonly<Record<string, Retention>>;
+/** A stream's default retention and its overrides. */
+export type RetentionSettings = Retention & { regionRetention?: RegionOverrides };
 
-export interface OwnText {
+export interface OverrideForm {
   age: string;
   size: string;
 }
 
-/** By region, as it is typed. */
-export type OwnTexts = ReadonlyMap<string, OwnText>;
+/** The form values by region. */
+export type OverrideForms = ReadonlyMap<string, OverrideForm>;
 
-export function ownTexts(own: OwnRetentions = {}): OwnTexts {
+export function overrideForms(regionOverride: RegionOverrides = {}): OverrideForms {
   return new Map(
-    Object.entries(own).map(([region, { retentionMs, retentionBytes }]) => [
+    Object.entries(regionOverride).map(([region, { retentionMs, retentionBytes }]) => [
       region,
       { age: ageText(retentionMs), size: sizeText(retentionBytes) },
     ]),
   );
 }
 
-/** Undefined: something is wrong. A region of which nothing is said is left out: a node would refuse it. */
-export function ownOf(texts: OwnTexts): Record<string, RegionRetention> | undefined {
-  const typed = [...texts].filter(([, { age, size }]) => `${age}${size}`.trim() !== '');
-  if (typed.some(([, { age, size }]) => ageError(age, true) ?? sizeError(size, true))) return undefined;
+/**
+ * Returns `undefined` if any input is invalid. Empty overrides are omitted, because a node would reject them.
+ */
+export function parseOverrides(searchTexts: OverrideForms): Record<string, RegionRetention> | undefined {
+  const inputText = [...searchTexts].filter(([, { age, size }]) => `${age}${size}`.trim() !== '');
+  if (inputText.some(([, { age, size }]) => ageError(age, true) ?? sizeError(size, true))) return undefined;
   return Object.fromEntries(
-    typed.map(([region, { age, size }]) => [region, create(RegionRetentionSchema, retentionOf(age, size))]),
+    inputText.map(([region, { age, size }]) => [
+      region,
+      create(RegionRetentionSchema, parseRetention(age, size)),
+    ]),
   );
 }
 
-/** The options that change one into the other. */
-export function ownWords(before: Keeping, after: Keeping): string[] {
-  return named(before, after).flatMap((region) => {
-    const [had, { retentionMs, retentionBytes }] = [ownIn(before, region), ownIn(after, region)];
-    // No option takes back one of the two: both go, and the other is given again.
+/** Returns the CLI arguments that change `before` into `after`. */
+export function overrideArgs(before: RetentionSettings, after: RetentionSettings): string[] {
+  return overriddenRegions(before, after).flatMap((region) => {
+    const [previous, { retentionMs, retentionBytes }] = [
+      overrideFor(before, region),
+      overrideFor(after, region),
+    ];
+    // The CLI cannot remove only one of the two limits, so remove both and set the other again.
     const isRemoved =
-      (had.retentionMs !== undefined && retentionMs === undefined) ||
-      (had.retentionBytes !== undefined && retentionBytes === undefined);
-    const left = isRemoved ? {} : had;
+      (previous.retentionMs !== undefined && retentionMs === undefined) ||
+      (previous.retentionBytes !== undefined && retentionBytes === undefined);
+    const left = isRemoved ? {} : previous;
     return [
       ...(isRemoved ? ['--remove-region-retention', region] : []),
       ...(retentionMs === left.retentionMs
@@ -56,23 +72,24 @@ export function ownWords(before: Keeping, after: Keeping): string[] {
   });
 }
 
-/** Whether any region may keep less than before. */
-export function anyKeepsLess(before: Keeping, after: Keeping): boolean {
-  const isLess = (region: string) => keepsLess(keptIn(before, region), keptIn(after, region));
-  return keepsLess(before, after) || named(before, after).some(isLess);
+/** Whether any region may retain less than before. */
+export function reducesAnyRetention(before: RetentionSettings, after: RetentionSettings): boolean {
+  const isLess = (region: string) =>
+    reducesRetention(effectiveRetention(before, region), effectiveRetention(after, region));
+  return reducesRetention(before, after) || overriddenRegions(before, after).some(isLess);
 }
 
-function named(...all: Keeping[]): string[] {
+function overriddenRegions(...all: RetentionSettings[]): string[] {
   return [...new Set(all.flatMap(({ regionRetention = {} }) => Object.keys(regionRetention)))].sort();
 }
 
-function ownIn({ regionRetention = {} }: Keeping, region: string): Retention {
+function overrideFor({ regionRetention = {} }: RetentionSettings, region: string): Retention {
   return (Object.hasOwn(regionRetention, region) && regionRetention[region]) || {};
 }
 
-function keptIn(keeping: Keeping, region: string): Retention {
-  const { retentionMs = keeping.retentionMs, retentionBytes = keeping.retentionBytes } = ownIn(
-    keeping,
+function effectiveRetention(settings: RetentionSettings, region: string): Retention {
+  const { retentionMs = settings.retentionMs, retentionBytes = settings.retentionBytes } = overrideFor(
+    settings,
     region,
   );
   return { retentionMs, retentionBytes };

@@ -8,7 +8,7 @@ interface RetentionFieldsProps {
   onSize: (size: string) => void;
 }
 
-/** How long events are kept, and how much of a lane. */
+/** Fields for the retention time and the retention size per lane. */
 export function RetentionFields({ age, onAge, size, onSize }: RetentionFieldsProps) {
   return (
     <>

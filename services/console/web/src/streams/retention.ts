@@ -1,67 +1,70 @@
-// How long, and how much, a stream keeps: what is typed, and the same as options of a command.
+// Parses and formats a stream's retention limits, and builds the equivalent CLI arguments.
 
 import type { StreamSettings } from '../gen/meridian/v1/streams_pb';
-import { bytes, span } from '../text/human';
+import { formatBytes, formatDuration } from '../text/human';
 
-/** What is absent has no bound. */
+/** A missing value means no limit. */
 export type Retention = Pick<StreamSettings, 'retentionMs' | 'retentionBytes'>;
 
-/** No bound, where a region has a retention of its own. */
-const NO_BOUND = 2n ** 64n - 1n;
+/** The value with which a region override removes a limit. */
+const UNLIMITED = 2n ** 64n - 1n;
 const FOREVER = 'forever';
 const ALL = 'all';
-const SHORTEST = 60_000n;
+const MIN_RETENTION_MS = 60_000n;
 
-const TIMES = { d: 86_400_000n, h: 3_600_000n, m: 60_000n, s: 1000n, ms: 1n };
-const SIZES = { TiB: 1n << 40n, GiB: 1n << 30n, MiB: 1n << 20n, KiB: 1n << 10n, B: 1n };
+const DURATION_UNITS = { d: 86_400_000n, h: 3_600_000n, m: 60_000n, s: 1000n, ms: 1n };
+const SIZE_UNITS = { TiB: 1n << 40n, GiB: 1n << 30n, MiB: 1n << 20n, KiB: 1n << 10n, B: 1n };
 
-/** What is wrong with a time for which events are kept; undefined: nothing, as where it is left out. A region's own may be `forever`. */
-export function ageError(text: string, isOwn = false): string | undefined {
-  if (isOwn && text.trim() === FOREVER) return undefined;
-  const ms = read(text, TIMES);
+/**
+ * Returns an error message if the retention time is invalid. Empty input is valid, and so is `forever` in an
+ * override.
+ */
+export function ageError(text: string, isOverride = false): string | undefined {
+  if (isOverride && text.trim() === FOREVER) return undefined;
+  const ms = parseWithUnit(text, DURATION_UNITS);
   if (ms === undefined && text.trim() !== '') return 'Enter a duration such as 7d, 36h or 90m.';
-  return ms !== undefined && ms < SHORTEST ? 'Must be at least 1m.' : undefined;
+  return ms !== undefined && ms < MIN_RETENTION_MS ? 'Must be at least 1m.' : undefined;
 }
 
-/** The same of a size. A region's own may be `all`. */
-export function sizeError(text: string, isOwn = false): string | undefined {
-  if (isOwn && text.trim() === ALL) return undefined;
-  const size = read(text, SIZES);
+/** Returns an error message if the retention size is invalid. An override also accepts `all`. */
+export function sizeError(text: string, isOverride = false): string | undefined {
+  if (isOverride && text.trim() === ALL) return undefined;
+  const size = parseWithUnit(text, SIZE_UNITS);
   if (size === undefined && text.trim() !== '') return 'Enter a size such as 10GiB or 500MiB.';
   return size === 0n ? 'Must be greater than 0.' : undefined;
 }
 
-/** Reads a time, as `90m`, in milliseconds; undefined: it is none. */
-export function timeOf(text: string): bigint | undefined {
-  return read(text, TIMES);
+/** Parses a duration such as `90m` into milliseconds. `undefined` if invalid. */
+export function parseDuration(text: string): bigint | undefined {
+  return parseWithUnit(text, DURATION_UNITS);
 }
 
-/** Reads a size, as `10GiB`, in bytes; undefined: it is none. */
-export function sizeOf(text: string): bigint | undefined {
-  return read(text, SIZES);
+/** Parses a size such as `10GiB` into bytes. `undefined` if invalid. */
+export function parseSize(text: string): bigint | undefined {
+  return parseWithUnit(text, SIZE_UNITS);
 }
 
-/** Reads both, which must be right. */
-export function retentionOf(age: string, size: string): Retention {
-  const ms = age.trim() === FOREVER ? NO_BOUND : read(age, TIMES);
-  const most = size.trim() === ALL ? NO_BOUND : read(size, SIZES);
+/** Parses a retention time and size that have already been validated. */
+export function parseRetention(age: string, size: string): Retention {
+  const ms = age.trim() === FOREVER ? UNLIMITED : parseWithUnit(age, DURATION_UNITS);
+  const max = size.trim() === ALL ? UNLIMITED : parseWithUnit(size, SIZE_UNITS);
   return {
     ...(ms !== undefined && { retentionMs: ms }),
-    ...(most !== undefined && { retentionBytes: most }),
+    ...(max !== undefined && { retentionBytes: max }),
   };
 }
 
-/** As it is typed; nothing: it is absent. */
+/** Formats a duration for an input field. `undefined` becomes an empty string. */
 export function ageText(ms: bigint | undefined): string {
-  return ms === NO_BOUND ? FOREVER : written(ms, TIMES);
+  return ms === UNLIMITED ? FOREVER : formatWithUnit(ms, DURATION_UNITS);
 }
 
 export function sizeText(size: bigint | undefined): string {
-  return size === NO_BOUND ? ALL : written(size, SIZES);
+  return size === UNLIMITED ? ALL : formatWithUnit(size, SIZE_UNITS);
 }
 
-/** The options that change one into the other. */
-export function retentionWords(before: Retention, after: Retention): string[] {
+/** Returns the CLI arguments that change `before` into `after`. */
+export function retentionArgs(before: Retention, after: Retention): string[] {
   const age =
     after.retentionMs === before.retentionMs ? [] : ['--retention', ageText(after.retentionMs) || FOREVER];
   const size =
@@ -71,37 +74,38 @@ export function retentionWords(before: Retention, after: Retention): string[] {
   return [...age, ...size];
 }
 
-/** Whether something may go that was kept before. */
-export function keepsLess(before: Retention, after: Retention): boolean {
-  const isLess = (was: bigint | undefined, is: bigint | undefined) => (is ?? NO_BOUND) < (was ?? NO_BOUND);
+/** Whether the change may delete events that were retained before. */
+export function reducesRetention(before: Retention, after: Retention): boolean {
+  const isLess = (was: bigint | undefined, is: bigint | undefined) => (is ?? UNLIMITED) < (was ?? UNLIMITED);
   return isLess(before.retentionMs, after.retentionMs) || isLess(before.retentionBytes, after.retentionBytes);
 }
 
-/** `7 d, up to 10.0 GiB per lane`; of a region with its own, only what is not as in the others. */
-export function keptText({ retentionMs, retentionBytes }: Retention, isOwn = false): string {
-  const age = retentionMs === undefined || retentionMs === NO_BOUND ? 'no time limit' : span(retentionMs);
+/** For example `7 d, up to 10.0 GiB per lane`. For an override, includes only the limits that it sets. */
+export function formatRetention({ retentionMs, retentionBytes }: Retention, isOverride = false): string {
+  const age =
+    retentionMs === undefined || retentionMs === UNLIMITED ? 'no time limit' : formatDuration(retentionMs);
   const size =
-    retentionBytes === undefined || retentionBytes === NO_BOUND
+    retentionBytes === undefined || retentionBytes === UNLIMITED
       ? 'no size limit'
-      : `up to ${bytes(retentionBytes)} per lane`;
-  const said = [
-    ...(isOwn && retentionMs === undefined ? [] : [age]),
+      : `up to ${formatBytes(retentionBytes)} per lane`;
+  const description = [
+    ...(isOverride && retentionMs === undefined ? [] : [age]),
     ...(retentionBytes === undefined ? [] : [size]),
   ];
-  return said.join(', ');
+  return description.join(', ');
 }
 
-function read(text: string, units: Readonly<Record<string, bigint>>): bigint | undefined {
+function parseWithUnit(text: string, units: Readonly<Record<string, bigint>>): bigint | undefined {
   const [, number = '', unit = ''] = /^\s*(\d+)\s*([A-Za-z]+)\s*$/.exec(text) ?? [];
   const size = Object.hasOwn(units, unit) ? units[unit] : undefined;
   const value = number === '' || size === undefined ? undefined : BigInt(number) * size;
-  // More fits into no call.
-  return value !== undefined && value < NO_BOUND ? value : undefined;
+  // Larger values do not fit in the API's 64-bit fields.
+  return value !== undefined && value < UNLIMITED ? value : undefined;
 }
 
-/** In the largest unit that says it all. */
-function written(value: bigint | undefined, units: Readonly<Record<string, bigint>>): string {
+/** Uses the largest unit that represents the value exactly. */
+function formatWithUnit(value: bigint | undefined, units: Readonly<Record<string, bigint>>): string {
   if (value === undefined) return '';
-  const [unit = '', size = 1n] = Object.entries(units).find(([, one]) => value % one === 0n) ?? [];
+  const [unit = '', size = 1n] = Object.entries(units).find(([, entry]) => value % entry === 0n) ?? [];
   return `${value / size}${unit}`;
 }

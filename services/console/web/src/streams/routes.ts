@@ -51,7 +51,7 @@ const proofRoute = createRoute({
   getParentRoute,
   path: '/streams/$tenant/$stream/proof',
   validateSearch: parseStream,
-  component: lazyRouteComponent(() => import('./proof/proof-page'), 'ProofPage'),
+  component: lazyRouteComponent(() => import('./proof/proof-page'), 'VerificationPage'),
 });
 
 export const streamsRoutes = [

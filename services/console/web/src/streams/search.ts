@@ -1,13 +1,13 @@
-// What the addresses of these pages say.
+// URL search parameters of the Streams pages.
 
-import { choice, flag, positive, text } from '../text/address';
+import { enumParam, flagParam, positiveIntParam, textParam } from '../text/address';
 
 type Search = Record<string, unknown>;
 
 export interface StreamsSearch {
-  /** Whose streams; absent: the caller's own tenant. */
+  /** Defaults to the caller's own tenant. */
   tenant?: string | undefined;
-  /** In their names. */
+  /** Search text for stream names. */
   q?: string | undefined;
   sort?: string | undefined;
   do?: 'create' | undefined;
@@ -15,35 +15,35 @@ export interface StreamsSearch {
 
 export function parseStreams(search: Search): StreamsSearch {
   return {
-    tenant: text(search.tenant),
-    q: text(search.q),
-    sort: text(search.sort),
-    do: choice(search.do, ['create']),
+    tenant: textParam(search.tenant),
+    q: textParam(search.q),
+    sort: textParam(search.sort),
+    do: enumParam(search.do, ['create']),
   };
 }
 
 export interface DeletedSearch {
   tenant?: string | undefined;
-  /** The deleted stream whose events are to be given up. */
+  /** The ID of the deleted stream whose events are to be discarded. */
   forget?: number | undefined;
 }
 
 export function parseDeleted(search: Search): DeletedSearch {
-  return { tenant: text(search.tenant), forget: positive(search.forget) };
+  return { tenant: textParam(search.tenant), forget: positiveIntParam(search.forget) };
 }
 
 export interface GapsSearch {
   tenant?: string | undefined;
-  /** The region that misses them; absent: all. */
+  /** Shows only this region's gaps. */
   region?: string | undefined;
   sort?: string | undefined;
 }
 
 export function parseGaps(search: Search): GapsSearch {
-  return { tenant: text(search.tenant), region: text(search.region), sort: text(search.sort) };
+  return { tenant: textParam(search.tenant), region: textParam(search.region), sort: textParam(search.sort) };
 }
 
-/** What can be done with a stream from each of its pages. */
+/** The dialogs available on every page of a stream. */
 export type StreamAction = 'publish' | 'change' | 'trim' | 'delete';
 
 export interface StreamSearch {
@@ -51,23 +51,23 @@ export interface StreamSearch {
 }
 
 export function parseStream(search: Search): StreamSearch {
-  return { do: choice(search.do, ['publish', 'change', 'trim', 'delete']) };
+  return { do: enumParam(search.do, ['publish', 'change', 'trim', 'delete']) };
 }
 
 export interface LanesSearch extends StreamSearch {
-  /** A partition or a region. */
+  /** Search text for a partition or an origin region. */
   q?: string | undefined;
   sort?: string | undefined;
 }
 
 export function parseLanes(search: Search): LanesSearch {
-  return { ...parseStream(search), q: text(search.q), sort: text(search.sort) };
+  return { ...parseStream(search), q: textParam(search.q), sort: textParam(search.sort) };
 }
 
 export interface EventsSearch extends StreamSearch {
-  /** Where reading begins, as `meridian consume --from` takes it; absent: at the end. */
+  /** The start position, in the syntax of `meridian consume --from`. Defaults to the end. */
   from?: string | undefined;
-  /** Only the latest event of each key. */
+  /** Shows only the latest event of each key. */
   latest?: true | undefined;
   key?: string | undefined;
   text?: string | undefined;
@@ -76,9 +76,9 @@ export interface EventsSearch extends StreamSearch {
 export function parseEvents(search: Search): EventsSearch {
   return {
     ...parseStream(search),
-    from: text(search.from),
-    latest: flag(search.latest),
-    key: text(search.key),
-    text: text(search.text),
+    from: textParam(search.from),
+    latest: flagParam(search.latest),
+    key: textParam(search.key),
+    text: textParam(search.text),
   };
 }

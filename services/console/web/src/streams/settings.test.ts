@@ -1,8 +1,8 @@
 import { expect, test } from 'vitest';
-import { command } from '../text/command';
-import { createWords, labelsText, nameError, parseLabels, partitionsError, updateWords } from './settings';
+import { formatCommand } from '../text/command';
+import { createArgs, labelsText, nameError, parseLabels, partitionsError, updateArgs } from './settings';
 
-test('names and partitions are refused before a node does it', () => {
+test('validates names and partition counts', () => {
   expect(['orders', '_a.B-9', 'x'.repeat(249), ''].map(nameError)).toEqual(Array(4).fill(undefined));
   for (const bad of ['a b', 'a/b', 'ü', '.a', '-a', 'x'.repeat(250), 'a\n'])
     expect(nameError(bad), bad).toBeDefined();
@@ -14,7 +14,7 @@ test('names and partitions are refused before a node does it', () => {
   ]);
 });
 
-test('labels are a line each', () => {
+test('parses one label per line', () => {
   expect(parseLabels(' team = a=b \n\n__proto__=x\nempty=')).toEqual(
     Object.fromEntries([
       ['team', 'a=b'],
@@ -28,26 +28,26 @@ test('labels are a line each', () => {
     'a=1\na=2',
     `${'k'.repeat(64)}=`,
     `k=${'ü'.repeat(129)}`,
-    Array.from({ length: 65 }, (_, at) => `k${at}=`).join('\n'),
+    Array.from({ length: 65 }, (_, index) => `k${index}=`).join('\n'),
   ]) {
     expect(parseLabels(bad), bad).toBeTypeOf('string');
   }
   expect(labelsText({ b: '1', a: '2' })).toBe('a=2\nb=1');
 });
 
-test('the commands do the same as the forms', () => {
-  expect(command(createWords('orders', '4', { team: "it's", '-x': '1' }))).toBe(
+test('the CLI arguments match the forms', () => {
+  expect(formatCommand(createArgs('orders', '4', { team: "it's", '-x': '1' }))).toBe(
     `meridian stream create orders --partitions 4 --label 'team=it'\\''s' --label=-x=1`,
   );
   const before = { partitions: 4, labels: { a: '1', b: '2', c: '3' } };
-  expect(command(updateWords('s', before, '8', { a: '1', b: '9' }))).toBe(
+  expect(formatCommand(updateArgs('s', before, '8', { a: '1', b: '9' }))).toBe(
     'meridian stream update s --partitions 8 --label b=9 --remove-label c',
   );
-  expect(updateWords('s', before, '4', before.labels)).toEqual(['stream', 'update', 's']);
-  expect(command(createWords('s', '4', {}, { minRegions: 2 }))).toBe(
+  expect(updateArgs('s', before, '4', before.labels)).toEqual(['stream', 'update', 's']);
+  expect(formatCommand(createArgs('s', '4', {}, { minRegions: 2 }))).toBe(
     'meridian stream create s --partitions 4 --min-regions 2',
   );
-  expect(command(updateWords('s', { ...before, minRegions: 2 }, '4', before.labels, { minRegions: 0 }))).toBe(
-    'meridian stream update s --min-regions 0',
-  );
+  expect(
+    formatCommand(updateArgs('s', { ...before, minRegions: 2 }, '4', before.labels, { minRegions: 0 })),
+  ).toBe('meridian stream update s --min-regions 0');
 });

@@ -1,54 +1,54 @@
 import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
-import { type Reading, useRead } from '../api/calls';
-import { useMay } from '../api/permissions';
+import { type QueryResult, useRpcQuery } from '../api/calls';
+import { useHasPermission } from '../api/permissions';
 import { type GetStreamResponse, type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
-import { OldNote } from '../ui/old-note';
+import { StaleDataNotice } from '../ui/old-note';
 import { Page } from '../ui/page';
 import { ChangeDialog } from './change-dialog';
 import { DeleteDialog } from './delete-dialog';
 import { PublishDialog } from './events/publish-dialog';
-import type { Source } from './events/reading';
+import type { StreamRef } from './events/reading';
 import type { StreamAction } from './search';
-import { SYSTEM } from './tenants';
+import { SYSTEM_TENANT } from './tenants';
 import { TrimDialog } from './trim/trim-dialog';
 
-const EXACT = { exact: true, includeSearch: false };
+const EXACT_MATCH = { exact: true, includeSearch: false };
 
 interface StreamFrameProps {
-  source: Source;
-  /** The dialog that is open. */
+  source: StreamRef;
+  /** The open dialog. */
   action: StreamAction | undefined;
   onAction: (action: StreamAction | undefined) => void;
   children: (stream: Stream) => ReactNode;
 }
 
-/** What is around each page of one stream: what can be done with it, and where the others are. */
+/** The heading, actions and tabs shared by the pages of a stream. */
 export function StreamFrame({ source, action, onAction, children }: StreamFrameProps) {
   const { tenant, stream: name } = source;
-  const reading = useStream(source);
-  const stream = reading.data?.stream;
+  const query = useStream(source);
+  const stream = query.data?.stream;
   const resource = `${tenant}/${name}`;
-  const isOwn = tenant !== SYSTEM;
-  const may: Record<StreamAction, boolean> = {
-    publish: useMay('publish', resource) && isOwn,
-    change: useMay('manage-streams', resource) && isOwn,
-    trim: useMay('manage-streams', resource) && isOwn,
-    delete: useMay('manage-streams', resource) && isOwn,
+  const isUserTenant = tenant !== SYSTEM_TENANT;
+  const allowed: Record<StreamAction, boolean> = {
+    publish: useHasPermission('publish', resource) && isUserTenant,
+    change: useHasPermission('manage-streams', resource) && isUserTenant,
+    trim: useHasPermission('manage-streams', resource) && isUserTenant,
+    delete: useHasPermission('manage-streams', resource) && isUserTenant,
   };
-  const mayConsume = useMay('consume', resource);
+  const canConsume = useHasPermission('consume', resource);
   const params = { tenant, stream: name };
   const close = () => onAction(undefined);
-  const button = (one: StreamAction, text: string) =>
-    may[one] && (
-      <button type="button" onClick={() => onAction(one)}>
+  const button = (entry: StreamAction, text: string) =>
+    allowed[entry] && (
+      <button type="button" onClick={() => onAction(entry)}>
         {text}
       </button>
     );
   return (
     <Page
       title={name}
-      beside={
+      headerExtra={
         stream !== undefined && (
           <span className="row">
             {button('publish', 'Publish…')}
@@ -60,39 +60,43 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
       }
     >
       <nav className="tabs" aria-label="Stream pages">
-        <Link to="/streams/$tenant/$stream" params={params} activeOptions={EXACT}>
+        <Link to="/streams/$tenant/$stream" params={params} activeOptions={EXACT_MATCH}>
           Details
         </Link>
-        {mayConsume && (
-          <Link to="/streams/$tenant/$stream/events" params={params} activeOptions={EXACT}>
+        {canConsume && (
+          <Link to="/streams/$tenant/$stream/events" params={params} activeOptions={EXACT_MATCH}>
             Events
           </Link>
         )}
-        <Link to="/streams/$tenant/$stream/groups" params={params} activeOptions={EXACT}>
+        <Link to="/streams/$tenant/$stream/groups" params={params} activeOptions={EXACT_MATCH}>
           Groups
         </Link>
-        <Link to="/streams/$tenant/$stream/proof" params={params} activeOptions={EXACT}>
+        <Link to="/streams/$tenant/$stream/proof" params={params} activeOptions={EXACT_MATCH}>
           Verification
         </Link>
       </nav>
-      <OldNote reading={reading} />
-      {stream !== undefined ? children(stream) : reading.isLoading && <p role="status">Loading…</p>}
-      {stream !== undefined && action === 'publish' && may.publish && (
+      <StaleDataNotice query={query} />
+      {stream !== undefined ? children(stream) : query.isLoading && <p role="status">Loading…</p>}
+      {stream !== undefined && action === 'publish' && allowed.publish && (
         <PublishDialog stream={stream} onClose={close} />
       )}
-      {stream !== undefined && action === 'change' && may.change && (
+      {stream !== undefined && action === 'change' && allowed.change && (
         <ChangeDialog stream={stream} onClose={close} />
       )}
-      {stream !== undefined && action === 'trim' && may.trim && (
+      {stream !== undefined && action === 'trim' && allowed.trim && (
         <TrimDialog stream={stream} onClose={close} />
       )}
-      {stream !== undefined && action === 'delete' && may.delete && (
+      {stream !== undefined && action === 'delete' && allowed.delete && (
         <DeleteDialog stream={stream} onClose={close} />
       )}
     </Page>
   );
 }
 
-function useStream({ tenant, stream }: Source): Reading<GetStreamResponse> {
-  return useRead(StreamService.method.getStream, { stream: { tenant, stream } }, { every: 10_000 });
+function useStream({ tenant, stream }: StreamRef): QueryResult<GetStreamResponse> {
+  return useRpcQuery(
+    StreamService.method.getStream,
+    { stream: { tenant, stream } },
+    { refetchIntervalMs: 10_000 },
+  );
 }

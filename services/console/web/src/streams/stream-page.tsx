@@ -1,32 +1,32 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useMemo, useState } from 'react';
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { ClusterService, type LaneEnds } from '../gen/meridian/v1/cluster_pb';
 import type { Stream } from '../gen/meridian/v1/streams_pb';
-import { byteRate, bytes, count, counted, eventRate } from '../text/human';
+import { formatByteRate, formatBytes, formatCount, formatEventRate, pluralise } from '../text/human';
 import { type Column, DataTable } from '../ui/data-table';
-import { Facts } from '../ui/facts';
-import { OldNote } from '../ui/old-note';
-import { Empty, Panel } from '../ui/page';
+import { DescriptionList } from '../ui/facts';
+import { StaleDataNotice } from '../ui/old-note';
+import { EmptyState, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
-import { Spark } from '../ui/spark';
+import { Sparkline } from '../ui/spark';
 import { Time } from '../ui/time';
-import type { Source } from './events/reading';
-import { plain } from './events/text';
+import type { StreamRef } from './events/reading';
+import { escapeInvisible } from './events/text';
 import { GapsPanel } from './gaps/gaps-panel';
-import { type Look, look, rate, rates } from './growth';
-import { KeptPanel } from './kept/kept-panel';
-import { minRegionsSaid } from './min-regions';
+import { rate, rates, type SizeSample, sampleSizes } from './growth';
+import { RetentionPanel } from './kept/kept-panel';
+import { describeMinRegions } from './min-regions';
 import { type Origins, useOrigins } from './origins';
-import { keptText } from './retention';
+import { formatRetention } from './retention';
 import { StreamFrame } from './stream-frame';
 
 const route = getRouteApi('/streams/$tenant/$stream');
-const EVERY = 2000;
-/** Five minutes of looks. */
-const MOST_LOOKS = 150;
+const POLL_INTERVAL_MS = 2000;
+/** Five minutes of samples. */
+const MAX_SAMPLES = 150;
 
-/** One stream: its settings, what each region writes to it, and its lanes. */
+/** Shows a stream's settings, its publish rate per region and its lanes. */
 export function StreamPage() {
   const source = route.useParams();
   const { do: action } = route.useSearch();
@@ -41,7 +41,7 @@ export function StreamPage() {
         <>
           <Settings stream={stream} />
           <GapsPanel source={source} />
-          <KeptPanel source={source} />
+          <RetentionPanel source={source} />
           <Sizes
             key={`${source.tenant}/${source.stream}`}
             source={source}
@@ -57,15 +57,15 @@ function Settings({ stream: { id, name, settings, createdAtMs, version } }: { st
   const labels = Object.entries(settings?.labels ?? {});
   return (
     <Panel title="Settings">
-      <Facts
+      <DescriptionList
         rows={[
-          ['Partitions', count(settings?.partitions ?? 0)],
-          ['Retention', keptText(settings ?? {})],
+          ['Partitions', formatCount(settings?.partitions ?? 0)],
+          ['Retention', formatRetention(settings ?? {})],
           ...Object.entries(settings?.regionRetention ?? {}).map(
-            ([region, own]) => [`Retention in ${region}`, keptText(own, true)] as const,
+            ([region, own]) => [`Retention in ${region}`, formatRetention(own, true)] as const,
           ),
-          ['Acknowledgement', minRegionsSaid(settings?.minRegions)],
-          ['Created', <Time key="created" at={createdAtMs} both />],
+          ['Acknowledgement', describeMinRegions(settings?.minRegions)],
+          ['Created', <Time key="created" at={createdAtMs} showUtc />],
           ['Tenant', name?.tenant],
           ['Stream ID', String(id)],
           ['Settings version', String(version)],
@@ -75,7 +75,7 @@ function Settings({ stream: { id, name, settings, createdAtMs, version } }: { st
               ? undefined
               : labels.map(([key, value]) => (
                   <div key={key}>
-                    <bdi dir="ltr">{plain(`${key}=${value}`)}</bdi>
+                    <bdi dir="ltr">{escapeInvisible(`${key}=${value}`)}</bdi>
                   </div>
                 )),
           ],
@@ -85,34 +85,38 @@ function Settings({ stream: { id, name, settings, createdAtMs, version } }: { st
   );
 }
 
-function Sizes({ source, partitions }: { source: Source; partitions: number }) {
+function Sizes({ source, partitions }: { source: StreamRef; partitions: number }) {
   const { tenant, stream } = source;
-  const lanes = useRead(ClusterService.method.listLanes, { stream: { tenant, stream } }, { every: EVERY });
+  const lanes = useRpcQuery(
+    ClusterService.method.listLanes,
+    { stream: { tenant, stream } },
+    { refetchIntervalMs: POLL_INTERVAL_MS },
+  );
   const origins = useOrigins();
-  const [looks, setLooks] = useState<readonly Look[]>([]);
+  const [samples, setSamples] = useState<readonly SizeSample[]>([]);
   const { data, at } = lanes;
-  if (data !== undefined && looks.at(-1)?.atMs !== at)
-    setLooks([...looks.slice(1 - MOST_LOOKS), look(data.lanes, at)]);
+  if (data !== undefined && samples.at(-1)?.atMs !== at)
+    setSamples([...samples.slice(1 - MAX_SAMPLES), sampleSizes(data.lanes, at)]);
   if (data === undefined || origins === undefined) {
-    return lanes.isLoading ? <p role="status">Loading…</p> : <OldNote reading={lanes} />;
+    return lanes.isLoading ? <p role="status">Loading…</p> : <StaleDataNotice query={lanes} />;
   }
   return (
     <>
-      <OldNote reading={lanes} />
-      <Regions looks={looks} />
+      <StaleDataNotice query={lanes} />
+      <Regions samples={samples} />
       <Lanes rows={data.lanes} origins={origins} partitions={partitions} />
     </>
   );
 }
 
-/** What each region has written, and writes now. */
-function Regions({ looks }: { looks: readonly Look[] }) {
-  const now = looks.at(-1);
+/** Shows the size and publish rate of each origin region. */
+function Regions({ samples }: { samples: readonly SizeSample[] }) {
+  const now = samples.at(-1);
   const regions = [...(now?.sizes ?? [])].sort(([a], [b]) => a.localeCompare(b));
   return (
     <Panel title="Events by origin region">
       {regions.length === 0 ? (
-        <Empty>No events have been published to this stream.</Empty>
+        <EmptyState>No events have been published to this stream.</EmptyState>
       ) : (
         <div className="table-frame">
           <table className="data">
@@ -133,19 +137,21 @@ function Regions({ looks }: { looks: readonly Look[] }) {
             </thead>
             <tbody>
               {regions.map(([region, size]) => {
-                const grows = rate(looks.at(-4) ?? looks[0], now, region);
+                const growthRate = rate(samples.at(-4) ?? samples[0], now, region);
                 return (
                   <tr key={region}>
                     <td>{region}</td>
-                    <td className="number">{count(size.events)}</td>
-                    <td className="number">{bytes(size.bytes)}</td>
+                    <td className="number">{formatCount(size.events)}</td>
+                    <td className="number">{formatBytes(size.bytes)}</td>
                     <td className="number">
-                      {grows === undefined ? '…' : `${eventRate(grows.events)} ${byteRate(grows.bytes)}`}
+                      {growthRate === undefined
+                        ? '…'
+                        : `${formatEventRate(growthRate.events)} ${formatByteRate(growthRate.bytes)}`}
                     </td>
                     <td>
-                      <Spark
+                      <Sparkline
                         label={`Events published per second in ${region}`}
-                        values={rates(looks, region)}
+                        values={rates(samples, region)}
                       />
                     </td>
                   </tr>
@@ -174,20 +180,20 @@ const COLUMNS: Column<LaneRow>[] = [
     cell: ({ partition }) => partition,
   },
   { id: 'origin', header: 'Origin', sortBy: ({ writer }) => writer, cell: ({ writer }) => writer },
-  { id: 'start', header: 'First offset', numeric: true, cell: ({ start }) => count(start) },
+  { id: 'start', header: 'First offset', numeric: true, cell: ({ start }) => formatCount(start) },
   {
     id: 'end',
     header: 'Next offset',
     numeric: true,
     sortBy: ({ end }) => end,
-    cell: ({ end }) => count(end),
+    cell: ({ end }) => formatCount(end),
   },
   {
     id: 'bytes',
     header: 'Size',
     numeric: true,
     sortBy: ({ bytes: size }) => size,
-    cell: ({ bytes: size }) => bytes(size),
+    cell: ({ bytes: size }) => formatBytes(size),
   },
 ];
 
@@ -214,17 +220,17 @@ function Lanes({
       }),
     [rows, origins],
   );
-  const shown =
+  const visible =
     q === undefined
       ? all
       : all.filter(({ partition, writer }) => String(partition) === q || writer.includes(q));
-  const begun = new Set(all.map(({ partition }) => partition)).size;
+  const nonEmptyCount = new Set(all.map(({ partition }) => partition)).size;
   const change = (to: { q?: string | undefined; sort?: string | undefined }) =>
     void navigate({ search: (before) => ({ ...before, ...to }), replace: true });
   return (
     <Panel
       title="Partitions"
-      beside={
+      headerExtra={
         <SearchField
           label="Search by partition or origin"
           value={q ?? ''}
@@ -232,25 +238,25 @@ function Lanes({
         />
       }
     >
-      <p className="fine">
-        Each partition has one lane (log) per origin region. Partitions with events: {count(begun)} of{' '}
-        {counted(partitions, 'partition')}.
+      <p className="muted">
+        Each partition has one lane (log) per origin region. Partitions with events:{' '}
+        {formatCount(nonEmptyCount)} of {pluralise(partitions, 'partition')}.
       </p>
-      {shown.length > 0 ? (
+      {visible.length > 0 ? (
         <DataTable
           label="Lanes"
           columns={COLUMNS}
-          rows={shown}
+          rows={visible}
           rowKey={({ partition, writer }) => `${partition} ${writer}`}
           sort={sort}
           onSort={(to) => change({ sort: to })}
         />
       ) : (
-        <Empty>
+        <EmptyState>
           {all.length === 0
             ? 'No lanes yet. A lane is created when its first event is published.'
             : 'No lanes match your search.'}
-        </Empty>
+        </EmptyState>
       )}
     </Panel>
   );

@@ -2,38 +2,37 @@ import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useMemo } from 'react';
 import { usePages } from '../api/pages';
 import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
-import { count, counted } from '../text/human';
+import { formatCount, pluralise } from '../text/human';
 import { type Column, DataTable } from '../ui/data-table';
-import { OldNote } from '../ui/old-note';
-import { Empty, Page, Panel } from '../ui/page';
+import { StaleDataNotice } from '../ui/old-note';
+import { EmptyState, Page, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
 import { Time } from '../ui/time';
 import { CreateDialog } from './create-dialog';
-import { plain } from './events/text';
+import { escapeInvisible } from './events/text';
 import { labelsText } from './settings';
 import { StreamsTabs } from './streams-tabs';
 import { TenantSelect } from './tenant-select';
-import { useMayCreate, useTenant } from './tenants';
+import { useCanCreateStream, useTenant } from './tenants';
 
 const route = getRouteApi('/streams');
-/** The order in which the node gives them. */
-const GIVEN = 'name';
-/** What stands there until all are read that are to be sorted. */
-const FIRST = 200;
+/** The order in which the node returns streams. */
+const DEFAULT_SORT = 'name';
+const MAX_ROWS_WHILE_SORTING = 200;
 
-/** All streams of a tenant, however many. */
+/** Lists a tenant's streams, loading pages on demand. */
 export function StreamsPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
   const tenant = useTenant(search.tenant);
-  const mayCreate = useMayCreate(tenant);
+  const canCreate = useCanCreateStream(tenant);
   const open = (action: 'create' | undefined) =>
     void navigate({ search: (before) => ({ ...before, do: action }) });
   return (
     <Page
       title="Streams"
-      beside={
-        mayCreate && (
+      headerExtra={
+        canCreate && (
           <button type="button" className="primary" onClick={() => open('create')}>
             Create stream…
           </button>
@@ -42,8 +41,8 @@ export function StreamsPage() {
     >
       <StreamsTabs tenant={tenant} />
       {tenant === undefined ? <p role="status">Loading…</p> : <StreamsPanel key={tenant} tenant={tenant} />}
-      {mayCreate && tenant !== undefined && search.do === 'create' && (
-        <CreateDialog tenant={tenant} proposed={search.q} onClose={() => open(undefined)} />
+      {canCreate && tenant !== undefined && search.do === 'create' && (
+        <CreateDialog tenant={tenant} initial={search.q} onClose={() => open(undefined)} />
       )}
     </Page>
   );
@@ -53,10 +52,13 @@ function StreamsPanel({ tenant }: { tenant: string }) {
   const { q, sort } = route.useSearch();
   const navigate = route.useNavigate();
   const streams = useStreams(tenant, q, sort !== undefined);
-  const { rows, total = rows.length, hasMore, isLoading, isOld } = streams;
-  // Any other order takes them all: only a page of them in order would mislead.
+  const { rows, total = rows.length, hasMore, isLoading, isPlaceholder } = streams;
+  // Any other order needs all pages, because sorting a partial list would mislead.
   const isSorting = sort !== undefined && hasMore;
-  const shown = useMemo(() => (isSorting ? rows.slice(0, FIRST) : rows), [isSorting, rows]);
+  const visible = useMemo(
+    () => (isSorting ? rows.slice(0, MAX_ROWS_WHILE_SORTING) : rows),
+    [isSorting, rows],
+  );
   const change = useCallback(
     (to: { q?: string | undefined; sort?: string | undefined; tenant?: string }) =>
       void navigate({ search: (before) => ({ ...before, ...to }), replace: true }),
@@ -65,7 +67,7 @@ function StreamsPanel({ tenant }: { tenant: string }) {
   return (
     <Panel
       title={`Streams in tenant ${tenant}`}
-      beside={
+      headerExtra={
         <>
           <SearchField
             label="Search streams"
@@ -76,15 +78,17 @@ function StreamsPanel({ tenant }: { tenant: string }) {
         </>
       }
     >
-      <OldNote reading={{ data: isLoading ? undefined : rows, at: streams.at, trouble: streams.trouble }} />
-      <p className="fine" role="status">
-        {isLoading && streams.trouble !== undefined
+      <StaleDataNotice
+        query={{ data: isLoading ? undefined : rows, at: streams.at, apiError: streams.apiError }}
+      />
+      <p className="muted" role="status">
+        {isLoading && streams.apiError !== undefined
           ? ''
-          : isLoading || isOld
+          : isLoading || isPlaceholder
             ? 'Searching…'
             : isSorting
-              ? `Loading all streams to sort them: ${count(rows.length)} of ${counted(total, 'stream')}`
-              : `${counted(total, 'stream')}${q === undefined ? '' : ` with “${q}” in the name`}`}
+              ? `Loading all streams to sort them: ${formatCount(rows.length)} of ${pluralise(total, 'stream')}`
+              : `${pluralise(total, 'stream')}${q === undefined ? '' : ` with “${q}” in the name`}`}
       </p>
       {isSorting && (
         <div className="row">
@@ -98,20 +102,20 @@ function StreamsPanel({ tenant }: { tenant: string }) {
         <DataTable
           label="Streams"
           columns={COLUMNS}
-          rows={shown}
+          rows={visible}
           rowKey={({ id }) => String(id)}
           sort={isSorting ? undefined : sort}
-          given={GIVEN}
-          onSort={(to) => change({ sort: to === GIVEN ? undefined : to })}
-          // Of one height from the first on, and a long name leaves room for the rest.
+          defaultSort={DEFAULT_SORT}
+          onSort={(to) => change({ sort: to === DEFAULT_SORT ? undefined : to })}
+          // Always virtualise: rows keep one height, and a long name cannot crowd out other columns.
           total={total}
-          onEnd={streams.more}
+          onEnd={streams.loadMore}
         />
       ) : (
         !isLoading && (
-          <Empty>
+          <EmptyState>
             {q === undefined ? 'This tenant has no streams yet.' : 'No streams match your search.'}
-          </Empty>
+          </EmptyState>
         )
       )}
     </Panel>
@@ -149,14 +153,14 @@ const COLUMNS: Column<Stream>[] = [
     numeric: true,
     width: '7rem',
     sortBy: ({ settings }) => settings?.partitions,
-    cell: ({ settings }) => count(settings?.partitions ?? 0),
+    cell: ({ settings }) => formatCount(settings?.partitions ?? 0),
   },
   {
     id: 'labels',
     header: 'Labels',
     width: '30%',
     cell: ({ settings }) => {
-      const text = plain(labelsText(settings?.labels ?? {}).replaceAll('\n', ', '));
+      const text = escapeInvisible(labelsText(settings?.labels ?? {}).replaceAll('\n', ', '));
       return (
         <bdi dir="ltr" title={text}>
           {text}

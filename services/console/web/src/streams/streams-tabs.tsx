@@ -1,22 +1,26 @@
 import { Link } from '@tanstack/react-router';
-import { useMay } from '../api/permissions';
-import { SYSTEM } from './tenants';
+import { useHasPermission } from '../api/permissions';
+import { SYSTEM_TENANT } from './tenants';
 
-const EXACT = { exact: true, includeSearch: false };
+const EXACT_MATCH = { exact: true, includeSearch: false };
 
-/** Streams that are there, those that were deleted, and what regions miss, for who may decide about them. */
+/**
+ * Tabs for current streams, deleted streams and gaps. Shown only to callers who can manage the tenant's
+ * streams.
+ */
 export function StreamsTabs({ tenant }: { tenant: string | undefined }) {
-  const maySettle = useMay('manage-streams', `${tenant ?? 'default'}/*`) && tenant !== SYSTEM;
-  if (!maySettle) return null;
+  const canSettle =
+    useHasPermission('manage-streams', `${tenant ?? 'default'}/*`) && tenant !== SYSTEM_TENANT;
+  if (!canSettle) return null;
   return (
     <nav className="tabs" aria-label="Stream lists">
-      <Link to="/streams" search={{ tenant }} activeOptions={EXACT}>
+      <Link to="/streams" search={{ tenant }} activeOptions={EXACT_MATCH}>
         All
       </Link>
-      <Link to="/streams/deleted" search={{ tenant }} activeOptions={EXACT}>
+      <Link to="/streams/deleted" search={{ tenant }} activeOptions={EXACT_MATCH}>
         Deleted
       </Link>
-      <Link to="/streams/gaps" search={{ tenant }} activeOptions={EXACT}>
+      <Link to="/streams/gaps" search={{ tenant }} activeOptions={EXACT_MATCH}>
         Missed events
       </Link>
     </nav>

@@ -1,6 +1,6 @@
 import { useTenants } from './tenants';
 
-/** Chooses a tenant, where there is more than one. */
+/** A tenant selector. Renders nothing if there is only one tenant. */
 export function TenantSelect({ tenant, onChange }: { tenant: string; onChange: (tenant: string) => void }) {
   const known = useTenants();
   const all = known.includes(tenant) ? known : [tenant, ...known];

@@ -1,48 +1,48 @@
-// Whose streams are meant.
+// Hooks for the caller's identity and tenants.
 
-import { useRead } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { usePages } from '../api/pages';
-import { useMay } from '../api/permissions';
+import { useHasPermission } from '../api/permissions';
 import { AccessService, type WhoAmIResponse } from '../gen/meridian/v1/access_pb';
 
-/** The cluster's own tenant: nobody else writes to its streams or changes them. */
-export const SYSTEM = 'system';
+/** The cluster's internal tenant. Users cannot publish to or change its streams. */
+export const SYSTEM_TENANT = 'system';
 
 export function useWhoAmI(): WhoAmIResponse | undefined {
-  return useRead(AccessService.method.whoAmI, {}, { every: 60_000 }).data;
+  return useRpcQuery(AccessService.method.whoAmI, {}, { refetchIntervalMs: 60_000 }).data;
 }
 
-const ask = (pageToken: string) => ({ pageToken });
+const makeRequest = (pageToken: string) => ({ pageToken });
 
-/** Those in which the caller may do anything. */
+/** Returns the tenants in which the caller has any permission. */
 export function useTenants(): readonly string[] {
   const { rows } = usePages(
     AccessService.method.listTenants,
-    ask,
+    makeRequest,
     ({ tenants, nextPageToken }) => ({ rows: tenants.map(({ name }) => name), next: nextPageToken }),
     { all: true },
   );
   return rows;
 }
 
-/** The tenant that an address names, or else the caller's own. Undefined: not known yet. */
+/** Returns the tenant from the URL, or else the caller's own. `undefined` while loading. */
 export function useTenant(named: string | undefined): string | undefined {
   const own = useWhoAmI()?.tenant;
   const [first] = useTenants();
   return named ?? (own === '' ? first : own);
 }
 
-/** What a command says of the tenant: nothing where the caller's own is meant. */
-export function useTenantWords(tenant: string): string[] {
+/** Returns the `--tenant` arguments, or none for the caller's own tenant. */
+export function useTenantArgs(tenant: string): string[] {
   return useWhoAmI()?.tenant === tenant ? [] : ['--tenant', tenant];
 }
 
-/** Whether the caller may create some stream of a tenant, if not any. */
-export function useMayCreate(tenant: string | undefined): boolean {
-  const mayAll = useMay('manage-streams', `${tenant ?? 'default'}/*`);
+/** Whether the caller can create at least some streams in the tenant. */
+export function useCanCreateStream(tenant: string | undefined): boolean {
+  const canCreateAny = useHasPermission('manage-streams', `${tenant ?? 'default'}/*`);
   const grants = useWhoAmI()?.grants ?? [];
-  const maySome = grants.some(
+  const canCreateSome = grants.some(
     ({ role, resource }) => ['developer', 'owner'].includes(role) && resource.startsWith(`${tenant}/`),
   );
-  return tenant !== undefined && tenant !== SYSTEM && (mayAll || maySome);
+  return tenant !== undefined && tenant !== SYSTEM_TENANT && (canCreateAny || canCreateSome);
 }

@@ -1,24 +1,24 @@
-import { listed } from '../cluster/node-names';
+import { formatList } from '../cluster/node-names';
 import { useNodeNames } from '../cluster/use-node-names';
 import type { UnheardNode } from '../gen/meridian/v1/streams_pb';
 import { Icon } from '../ui/icon';
 
-interface UnheardProps {
+interface UnconfirmedNodesProps {
   nodes: readonly UnheardNode[];
-  /** What that means until they have. */
-  meanwhile: string;
+  /** A sentence about what can happen until the nodes confirm. */
+  consequence: string;
 }
 
-/** Nodes that did not say in time that they know of a change. Nothing where all did. */
-export function Unheard({ nodes, meanwhile }: UnheardProps) {
+/** Lists the nodes that did not confirm a change in time. Renders nothing if all did. */
+export function UnconfirmedNodes({ nodes, consequence }: UnconfirmedNodesProps) {
   const nameOf = useNodeNames();
   if (nodes.length === 0) return null;
   return (
-    <div className="old">
+    <div className="notice">
       <Icon name="busy" />
       <p>
         This change is not yet confirmed by{' '}
-        {listed(nodes.map(({ id, region }) => `${nameOf(id)} in ${region}`))}. {meanwhile}
+        {formatList(nodes.map(({ id, region }) => `${nameOf(id)} in ${region}`))}. {consequence}
       </p>
     </div>
   );

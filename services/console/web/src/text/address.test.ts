@@ -1,9 +1,9 @@
 import { expect, test } from 'vitest';
 import { parseRegionSearch } from '../region/region-search';
-import { choice, flag, positive, text } from './address';
+import { enumParam, flagParam, positiveIntParam, textParam } from './address';
 
-test('what an address says counts where it makes sense, and is left out otherwise', () => {
-  expect(['a', '', 123, true, null, ['a'], {}].map(text)).toEqual([
+test('keeps valid URL parameters and ignores the rest', () => {
+  expect(['a', '', 123, true, null, ['a'], {}].map(textParam)).toEqual([
     'a',
     undefined,
     '123',
@@ -12,12 +12,16 @@ test('what an address says counts where it makes sense, and is left out otherwis
     undefined,
     undefined,
   ]);
-  expect([7, '7', 0, -1, 1.5, '1e3', 2 ** 60].map(positive)).toEqual([7, 7, ...Array(5).fill(undefined)]);
-  expect([choice('b', ['a', 'b']), choice('c', ['a', 'b'])]).toEqual(['b', undefined]);
-  expect([true, 'true', false, 'no'].map(flag)).toEqual([true, true, undefined, undefined]);
+  expect([7, '7', 0, -1, 1.5, '1e3', 2 ** 60].map(positiveIntParam)).toEqual([
+    7,
+    7,
+    ...Array(5).fill(undefined),
+  ]);
+  expect([enumParam('b', ['a', 'b']), enumParam('c', ['a', 'b'])]).toEqual(['b', undefined]);
+  expect([true, 'true', false, 'no'].map(flagParam)).toEqual([true, true, undefined, undefined]);
 });
 
-test('the address of a region names a dialog', () => {
+test('parses the dialog from a region URL', () => {
   expect(parseRegionSearch({ do: 'drain', node: '3', sort: '-end' })).toEqual({
     do: 'drain',
     node: 3,

@@ -1,23 +1,25 @@
-// The state of pages, read from an address that anybody may have written. What makes no sense is left out.
+// Parsers for untrusted URL search parameters. Invalid values become `undefined`.
 
-/** A text; `?q=123` is one too. Empty: absent. */
-export function text(value: unknown): string | undefined {
+/** Parses a non-empty string. The router decodes `?q=123` as a number, which is converted back. */
+export function textParam(value: unknown): string | undefined {
   if (typeof value === 'number' || typeof value === 'boolean') return String(value);
   return typeof value === 'string' && value !== '' ? value : undefined;
 }
 
-/** A whole number from 1. */
-export function positive(value: unknown): number | undefined {
+export function positiveIntParam(value: unknown): number | undefined {
   const number = typeof value === 'string' && /^\d+$/.test(value) ? Number(value) : value;
   return typeof number === 'number' && Number.isSafeInteger(number) && number > 0 ? number : undefined;
 }
 
-/** One of a few words. */
-export function choice<const Word extends string>(value: unknown, words: readonly Word[]): Word | undefined {
-  return words.find((word) => word === value);
+/** Returns the value if it is one of `choices`. */
+export function enumParam<const Choice extends string>(
+  value: unknown,
+  choices: readonly Choice[],
+): Choice | undefined {
+  return choices.find((word) => word === value);
 }
 
-/** Whether something is on; `false` is the same as absent, so that addresses stay short. */
-export function flag(value: unknown): true | undefined {
+/** Parses a flag. False becomes `undefined`, to keep URLs short. */
+export function flagParam(value: unknown): true | undefined {
   return value === true || value === 'true' || value === 1 ? true : undefined;
 }

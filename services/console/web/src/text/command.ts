@@ -1,17 +1,17 @@
-// The same action as a command, to copy into a shell.
+// Formats CLI commands for pasting into a shell.
 
-const PLAIN = /^[\w@%+=:,./-]+$/;
+const SHELL_SAFE = /^[\w@%+=:,./-]+$/;
 
-/** `command(['node', 'drain', '3'])` → `meridian node drain 3`; what a shell would read otherwise is quoted. */
-export function command(words: readonly string[]): string {
-  return ['meridian', ...words.map(quoted)].join(' ');
+/** `['node', 'drain', '3']` → `meridian node drain 3`. Arguments are quoted where necessary. */
+export function formatCommand(args: readonly string[]): string {
+  return ['meridian', ...args.map(quoted)].join(' ');
 }
 
-/** The same with a line for it to read: `echo` would change what has a backslash. */
-export function fed(line: string, words: readonly string[]): string {
-  return `printf '%s\\n' ${quoted(line)} | ${command(words)}`;
+/** Formats a command with a line piped to it. Uses `printf`, because `echo` may interpret backslashes. */
+export function pipedCommand(line: string, args: readonly string[]): string {
+  return `printf '%s\\n' ${quoted(line)} | ${formatCommand(args)}`;
 }
 
 function quoted(word: string): string {
-  return PLAIN.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`;
+  return SHELL_SAFE.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`;
 }

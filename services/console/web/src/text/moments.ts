@@ -1,28 +1,28 @@
-// Points in time: in the reader's zone, with UTC beside them.
+// Formats timestamps in the user's time zone and in UTC.
 
-/** `2026-12-23 20:30:53`, where the reader is. */
-export function local(ms: number | bigint, precise = false): string {
+/** For example `2026-12-23 20:30:53`. */
+export function formatLocalTime(ms: number | bigint, precise = false): string {
   const at = new Date(Number(ms));
   if (Number.isNaN(at.getTime())) return 'out of range';
-  const time = `${two(at.getHours())}:${two(at.getMinutes())}:${two(at.getSeconds())}`;
-  return `${day(ms)} ${time}${precise ? `.${String(at.getMilliseconds()).padStart(3, '0')}` : ''}`;
+  const time = `${padTwoDigits(at.getHours())}:${padTwoDigits(at.getMinutes())}:${padTwoDigits(at.getSeconds())}`;
+  return `${formatLocalDate(ms)} ${time}${precise ? `.${String(at.getMilliseconds()).padStart(3, '0')}` : ''}`;
 }
 
-/** `2026-12-23`, where the reader is. */
-export function day(ms: number | bigint): string {
+/** For example `2026-12-23`. */
+export function formatLocalDate(ms: number | bigint): string {
   const at = new Date(Number(ms));
   if (Number.isNaN(at.getTime())) return 'out of range';
-  return `${at.getFullYear()}-${two(at.getMonth() + 1)}-${two(at.getDate())}`;
+  return `${at.getFullYear()}-${padTwoDigits(at.getMonth() + 1)}-${padTwoDigits(at.getDate())}`;
 }
 
 /** `2026-12-23 19:30:53 UTC`. */
-export function utc(ms: number | bigint, precise = false): string {
+export function formatUtc(ms: number | bigint, precise = false): string {
   const at = new Date(Number(ms));
   if (Number.isNaN(at.getTime())) return 'out of range';
-  const text = at.toISOString().replace('T', ' ');
-  return `${precise ? text.slice(0, -1) : text.slice(0, -5)} UTC`;
+  const textParam = at.toISOString().replace('T', ' ');
+  return `${precise ? textParam.slice(0, -1) : textParam.slice(0, -5)} UTC`;
 }
 
-function two(number: number): string {
+function padTwoDigits(number: number): string {
   return String(number).padStart(2, '0');
 }

@@ -1,31 +1,31 @@
 import { type FormEvent, type ReactNode, useId, useState } from 'react';
-import type { Act } from '../api/calls';
+import type { RpcMutation } from '../api/calls';
 import { CommandLine } from './command-line';
 import { Dialog } from './dialog';
-import { TroubleNote } from './trouble-note';
+import { ErrorAlert } from './trouble-note';
 
 interface ActionDialogProps {
   title: string;
-  /** On the button: what is done. */
+  /** The label of the submit button. */
   verb: string;
-  /** In plain words what will happen, and the fields for it. */
+  /** A description of the effect, and the form fields. */
   children: ReactNode;
-  /** The same as a command, without `meridian`. Absent: something is missing yet. */
+  /** The equivalent CLI arguments, without `meridian`. Omit while the form is incomplete. */
   command?: readonly string[] | undefined;
-  /** A line that the command reads. */
+  /** A line piped to the command. */
   input?: string | undefined;
-  /** What has to be typed first, where it cannot be undone. */
+  /** Text that the user must type to confirm an irreversible action. */
   confirm?: string | undefined;
-  /** False: something is missing, or it would be refused. */
+  /** Set to false to disable submission, if the form is incomplete or would be rejected. */
   isReady?: boolean;
   wide?: boolean;
-  /** What is done, and how that goes. */
-  act: Pick<Act<never, never>, 'isBusy' | 'trouble'>;
+  /** The state of the request that the form submits. */
+  mutation: Pick<RpcMutation<never, never>, 'isBusy' | 'apiError'>;
   onRun: () => void;
   onClose: () => void;
 }
 
-/** Changes something: says what will happen, shows it as a command, and asks to be sure. */
+/** A modal form with the equivalent CLI command, an optional typed confirmation and the request's error. */
 export function ActionDialog(props: ActionDialogProps) {
   const {
     title,
@@ -36,16 +36,16 @@ export function ActionDialog(props: ActionDialogProps) {
     confirm,
     isReady = true,
     wide = false,
-    act: { isBusy, trouble },
+    mutation: { isBusy, apiError },
     onRun,
     onClose,
   } = props;
-  const [typed, setTyped] = useState('');
+  const [inputText, setInputText] = useState('');
   const field = useId();
-  const isSure = confirm === undefined || typed === confirm;
+  const isConfirmed = confirm === undefined || inputText === confirm;
   const submit = (event: FormEvent) => {
     event.preventDefault();
-    if (isReady && isSure && !isBusy) onRun();
+    if (isReady && isConfirmed && !isBusy) onRun();
   };
   return (
     <Dialog title={title} wide={wide} onClose={onClose}>
@@ -53,7 +53,7 @@ export function ActionDialog(props: ActionDialogProps) {
         {children}
         {command !== undefined && (
           <div className="stack tight">
-            <p className="fine">Equivalent CLI command:</p>
+            <p className="muted">Equivalent CLI command:</p>
             <CommandLine words={command} input={input} />
           </div>
         )}
@@ -64,14 +64,14 @@ export function ActionDialog(props: ActionDialogProps) {
             </label>
             <input
               id={field}
-              value={typed}
+              value={inputText}
               autoComplete="off"
               spellCheck={false}
-              onChange={(event) => setTyped(event.target.value)}
+              onChange={(event) => setInputText(event.target.value)}
             />
           </div>
         )}
-        <TroubleNote trouble={trouble} />
+        <ErrorAlert apiError={apiError} />
         <footer className="dialog-foot">
           <button type="button" onClick={onClose}>
             Cancel
@@ -79,9 +79,10 @@ export function ActionDialog(props: ActionDialogProps) {
           <button
             type="submit"
             className={confirm === undefined ? 'primary' : 'danger'}
-            // The second click of a double one would do it once more: the first may be done by then.
+            // Ignore the second click of a double click, which could repeat a request that has already
+            // completed.
             onClick={(event) => event.detail > 1 && event.preventDefault()}
-            disabled={!isReady || !isSure || isBusy}
+            disabled={!isReady || !isConfirmed || isBusy}
           >
             {isBusy ? 'Working…' : verb}
           </button>

@@ -5,12 +5,12 @@ interface ChoiceFieldProps<Value> {
   label: string;
   hint?: ReactNode;
   value: Value;
-  /** Each with what people read. */
+  /** Each option's value and label. */
   choices: readonly (readonly [value: Value, text: string])[];
   onChange: (value: Value) => void;
 }
 
-/** One of a few. */
+/** A labelled drop-down list. */
 export function ChoiceField<Value extends string | number>(props: ChoiceFieldProps<Value>) {
   const { label, hint, value, choices, onChange } = props;
   return (
@@ -20,12 +20,12 @@ export function ChoiceField<Value extends string | number>(props: ChoiceFieldPro
           {...control}
           value={value}
           onChange={({ target }) => {
-            const chosen = choices[target.selectedIndex];
-            if (chosen !== undefined) onChange(chosen[0]);
+            const selected = choices[target.selectedIndex];
+            if (selected !== undefined) onChange(selected[0]);
           }}
         >
-          {choices.map(([of, text]) => (
-            <option key={of} value={of}>
+          {choices.map(([key, text]) => (
+            <option key={key} value={key}>
               {text}
             </option>
           ))}

@@ -1,18 +1,18 @@
-import { useEndpointWords } from '../api/endpoint-words';
-import { command, fed } from '../text/command';
+import { useEndpointArgs } from '../api/endpoint-words';
+import { formatCommand, pipedCommand } from '../text/command';
 import { CopyButton } from './copy-button';
 
 interface CommandLineProps {
-  /** Those after `meridian`. */
+  /** The arguments after `meridian`. */
   words: readonly string[];
-  /** A line that it reads. */
+  /** A line piped to the command. */
   input?: string | undefined;
 }
 
-/** The same action as a command. */
-export function CommandLine({ words, input }: CommandLineProps) {
-  const all = [...words, ...useEndpointWords()];
-  const line = input === undefined ? command(all) : fed(input, all);
+/** Shows a CLI command with a copy button. */
+export function CommandLine({ words: args, input }: CommandLineProps) {
+  const all = [...args, ...useEndpointArgs()];
+  const line = input === undefined ? formatCommand(all) : pipedCommand(input, all);
   return (
     <div className="command">
       <code>{line}</code>

@@ -1,44 +1,47 @@
 import { useRef, useState } from 'react';
 import { Icon } from './icon';
 
-/** Copies a text, which may be made only then; also where the page came over http:// and the browser has no clipboard for it. */
+/**
+ * Copies text, which can be computed on click. Also works over plain HTTP, where the Clipboard API is
+ * unavailable.
+ */
 export function CopyButton({ text, label = 'Copy' }: { text: string | (() => string); label?: string }) {
-  const [said, setSaid] = useState('');
+  const [feedback, setFeedback] = useState('');
   const timer = useRef<ReturnType<typeof setTimeout>>(undefined);
   const copy = async () => {
-    const isCopied = await copied(typeof text === 'string' ? text : text());
-    setSaid(isCopied ? 'Copied' : 'Copy failed: copy manually');
+    const isCopied = await copyToClipboard(typeof text === 'string' ? text : text());
+    setFeedback(isCopied ? 'Copied' : 'Copy failed: copy manually');
     clearTimeout(timer.current);
-    timer.current = setTimeout(() => setSaid(''), 2000);
+    timer.current = setTimeout(() => setFeedback(''), 2000);
   };
   return (
     <button type="button" className="small" onClick={() => void copy()}>
       <Icon name="copy" />
-      <span aria-live="polite">{said === '' ? label : said}</span>
+      <span aria-live="polite">{feedback === '' ? label : feedback}</span>
     </button>
   );
 }
 
-async function copied(text: string): Promise<boolean> {
+async function copyToClipboard(text: string): Promise<boolean> {
   try {
     await navigator.clipboard.writeText(text);
     return true;
   } catch {
-    return copiedByHand(text);
+    return copyWithExecCommand(text);
   }
 }
 
-/** As before there was a clipboard: by way of a field, in the dialog that is open, if one is. */
-function copiedByHand(text: string): boolean {
+/** Copies through a temporary textarea, which must be inside the modal dialog if one is open. */
+function copyWithExecCommand(text: string): boolean {
   const place = document.querySelector('dialog:modal') ?? document.body;
-  const back = document.activeElement;
+  const previousFocus = document.activeElement;
   const field = document.createElement('textarea');
   field.value = text;
-  field.className = 'unseen';
+  field.className = 'visually-hidden';
   place.append(field);
   field.select();
   const isCopied = document.execCommand('copy');
   field.remove();
-  if (back instanceof HTMLElement) back.focus();
+  if (previousFocus instanceof HTMLElement) previousFocus.focus();
   return isCopied;
 }

@@ -1,4 +1,4 @@
-// A table that sorts, and that shows only the rows in sight where there are many.
+// A sortable table that renders only the visible rows of a long list.
 
 import {
   type ColumnDef,
@@ -12,58 +12,58 @@ import { useVirtualizer } from '@tanstack/react-virtual';
 import { type ReactNode, useEffect, useMemo, useRef } from 'react';
 import { Icon } from './icon';
 import { ScrollFrame } from './scroll-frame';
-import { compare, parseSort, type SortValue, writeSort } from './sorting';
+import { compare, formatSort, parseSort, type SortValue } from './sorting';
 
-/** From so many rows on only those in sight are there. */
-const MANY = 200;
+/** Above this row count, only the visible rows are rendered. */
+const VIRTUALISE_THRESHOLD = 200;
 
 export interface Column<Row> {
   id: string;
   header: string;
   cell: (row: Row) => ReactNode;
-  /** What it is sorted by. Absent: it is not. */
+  /** Returns the sort key. If omitted, the column is not sortable. */
   sortBy?: (row: Row) => SortValue;
-  /** Numbers stand on the right. */
+  /** Aligns the column to the right. */
   numeric?: boolean;
-  /** As CSS has it, where the column is not as wide as its texts. */
+  /** A CSS width. By default the column fits its content. */
   width?: string;
 }
 
 interface DataTableProps<Row> {
-  /** For those who do not see it. */
+  /** The accessible name of the table. */
   label: string;
-  /** The same array as long as nothing changes. */
+  /** The columns. The array must be referentially stable. */
   columns: readonly Column<Row>[];
   rows: readonly Row[];
   rowKey: (row: Row) => string;
-  /** As the address has it: `name`, or `-name` for the other way. Absent: as the rows come. */
+  /** The sort order in URL syntax: `name`, or `-name` for descending. Defaults to the order of `rows`. */
   sort?: string | undefined;
-  /** The order in which they come, if it is that of a column. */
-  given?: string | undefined;
-  /** Absent: the order stands. */
+  /** The column by which `rows` is already sorted, if any. */
+  defaultSort?: string | undefined;
+  /** If omitted, the user cannot change the order. */
   onSort?: ((sort: string | undefined) => void) | undefined;
-  /** How many rows there are, where more can be had than `rows`. */
+  /** The total row count, including rows not yet loaded. Setting it forces virtualisation. */
   total?: number | undefined;
-  /** Called when the last row comes into sight. */
+  /** Called when the last row scrolls into view. */
   onEnd?: (() => void) | undefined;
-  /** In pixels, where the rows are of one height. */
+  /** The row height in pixels when virtualised. */
   rowHeight?: number;
 }
 
 const features = tableFeatures({ rowSortingFeature, sortedRowModel: createSortedRowModel() });
 
 export function DataTable<Row extends object>(props: DataTableProps<Row>) {
-  const { label, columns, rows, rowKey, sort, given, onSort, total, onEnd, rowHeight = 33 } = props;
+  const { label, columns, rows, rowKey, sort, defaultSort, onSort, total, onEnd, rowHeight = 33 } = props;
   const definitions = useMemo(() => columns.map((column) => definition(column)), [columns]);
-  // The same object as long as it says the same: the table takes another one for a change.
+  // Memoised, because the table treats a new object as a state change.
   const state = useMemo<{ sorting: SortingState }>(
-    () => ({ sorting: parseSort(sort ?? given) }),
-    [sort, given],
+    () => ({ sorting: parseSort(sort ?? defaultSort) }),
+    [sort, defaultSort],
   );
   const { sorting } = state;
 
   const frame = useRef<HTMLElement>(null);
-  const isLong = rows.length > MANY || total !== undefined;
+  const isLong = rows.length > VIRTUALISE_THRESHOLD || total !== undefined;
   const virtual = useVirtualizer({
     count: rows.length,
     enabled: isLong,
@@ -78,8 +78,8 @@ export function DataTable<Row extends object>(props: DataTableProps<Row>) {
   const above = isLong ? (items[0]?.start ?? 0) : 0;
   const below = isLong ? virtual.getTotalSize() - (items.at(-1)?.end ?? 0) : 0;
 
-  // Only what has to be sorted goes through the table whole: a stream's events are others five times a second.
-  const isSorted = sort !== undefined && sort !== given;
+  // Pass all rows to the table only for sorting: a live tail replaces its rows five times a second.
+  const isSorted = sort !== undefined && sort !== defaultSort;
   const data = useMemo(
     () => (isSorted ? rows : rows.slice(first, last + 1)) as Row[],
     [isSorted, rows, first, last],
@@ -92,10 +92,10 @@ export function DataTable<Row extends object>(props: DataTableProps<Row>) {
     state,
     manualSorting: !isSorted,
     enableMultiSort: false,
-    onSortingChange: (next) => onSort?.(writeSort(typeof next === 'function' ? next(sorting) : next)),
+    onSortingChange: (next) => onSort?.(formatSort(typeof next === 'function' ? next(sorting) : next)),
   });
   const model = table.getRowModel().rows;
-  const shown = isSorted ? model.slice(first, last + 1) : model;
+  const visible = isSorted ? model.slice(first, last + 1) : model;
 
   useEffect(() => {
     if (isLong && last >= 0 && last >= rows.length - 1) onEnd?.();
@@ -112,7 +112,7 @@ export function DataTable<Row extends object>(props: DataTableProps<Row>) {
         <thead>
           <tr>
             {columns.map((column) => (
-              <Head
+              <HeaderCell
                 key={column.id}
                 column={column}
                 order={sorting[0]?.id === column.id ? (sorting[0].desc ? 'down' : 'up') : undefined}
@@ -126,8 +126,8 @@ export function DataTable<Row extends object>(props: DataTableProps<Row>) {
           </tr>
         </thead>
         <tbody>
-          <Gap height={above} columns={columns.length} />
-          {shown.map((row, index) => (
+          <SpacerRow height={above} columns={columns.length} />
+          {visible.map((row, index) => (
             <tr key={row.id} aria-rowindex={first + index + 2}>
               {columns.map((column) => (
                 <td key={column.id} className={column.numeric ? 'number' : undefined}>
@@ -136,7 +136,7 @@ export function DataTable<Row extends object>(props: DataTableProps<Row>) {
               ))}
             </tr>
           ))}
-          <Gap height={below} columns={columns.length} />
+          <SpacerRow height={below} columns={columns.length} />
         </tbody>
       </table>
     </ScrollFrame>
@@ -156,17 +156,21 @@ function definition<Row extends object>(column: Column<Row>): ColumnDef<typeof f
   };
 }
 
-interface HeadProps<Row> {
+interface HeaderCellProps<Row> {
   column: Column<Row>;
   order: 'up' | 'down' | undefined;
   onToggle: (() => void) | undefined;
 }
 
-function Head<Row>({ column, order, onToggle }: HeadProps<Row>) {
+function HeaderCell<Row>({ column, order, onToggle }: HeaderCellProps<Row>) {
   const isSorted = column.sortBy !== undefined && onToggle !== undefined;
-  const said = order === undefined ? 'none' : order === 'up' ? 'ascending' : 'descending';
+  const ariaSort = order === undefined ? 'none' : order === 'up' ? 'ascending' : 'descending';
   return (
-    <th scope="col" className={column.numeric ? 'number' : undefined} aria-sort={isSorted ? said : undefined}>
+    <th
+      scope="col"
+      className={column.numeric ? 'number' : undefined}
+      aria-sort={isSorted ? ariaSort : undefined}
+    >
       {isSorted ? (
         <button type="button" className="sort" onClick={onToggle}>
           {column.header}
@@ -179,8 +183,8 @@ function Head<Row>({ column, order, onToggle }: HeadProps<Row>) {
   );
 }
 
-/** The room of rows that are not there. */
-function Gap({ height, columns }: { height: number; columns: number }) {
+/** Occupies the height of the rows that are not rendered. */
+function SpacerRow({ height, columns }: { height: number; columns: number }) {
   if (height <= 0) return null;
   return (
     // biome-ignore lint/a11y/noAriaHiddenOnFocusable: an empty row takes no focus

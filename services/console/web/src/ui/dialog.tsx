@@ -3,29 +3,31 @@ import { Icon } from './icon';
 
 interface DialogProps {
   title: string;
-  /** Called when it was closed, by Escape too. Absent: it stays until its owner takes it away. */
+  /** Called when the dialog closes, including by Escape. If omitted, the user cannot dismiss it. */
   onClose?: (() => void) | undefined;
   wide?: boolean;
   children: ReactNode;
 }
 
-/** The control that somebody wants first. */
-const FIRST = 'form :is(input, select, textarea):enabled, .dialog-foot button:enabled';
+/** Selects the control that gets the focus by default. */
+const FIRST_CONTROL = 'form :is(input, select, textarea):enabled, .dialog-foot button:enabled';
 
-/** A dialog before the page. What is marked `data-first` gets the focus, or else the first control of a form. */
+/** A modal dialog. It focuses the element marked `data-first`, or else the first form control. */
 export function Dialog({ title, onClose, wide = false, children }: DialogProps) {
   const dialog = useRef<HTMLDialogElement>(null);
   const heading = useId();
   useEffect(() => {
-    const shown = dialog.current;
-    if (shown === null) return;
+    const element = dialog.current;
+    if (element === null) return;
     const before = document.activeElement;
-    shown.showModal();
-    (shown.querySelector<HTMLElement>('[data-first]') ?? shown.querySelector<HTMLElement>(FIRST))?.focus();
+    element.showModal();
+    (
+      element.querySelector<HTMLElement>('[data-first]') ?? element.querySelector<HTMLElement>(FIRST_CONTROL)
+    )?.focus();
     return () => {
       // After Escape the browser has restored the focus, and the user may have moved it since.
-      if (!shown.open) return;
-      shown.close();
+      if (!element.open) return;
+      element.close();
       if (before instanceof HTMLElement) before.focus();
     };
   }, []);
@@ -38,7 +40,7 @@ export function Dialog({ title, onClose, wide = false, children }: DialogProps) 
         if (onClose === undefined) event.preventDefault();
       }}
       onClose={() => {
-        // It also closes when it is taken away.
+        // The close event also fires on unmount.
         if (dialog.current?.open === false) onClose?.();
       }}
     >

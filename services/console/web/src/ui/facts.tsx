@@ -1,7 +1,7 @@
 import type { ReactNode } from 'react';
 
-/** Names and values. A value that is not there is left out. */
-export function Facts({ rows }: { rows: readonly (readonly [string, ReactNode])[] }) {
+/** A list of names and values. Rows with an empty value are omitted. */
+export function DescriptionList({ rows }: { rows: readonly (readonly [string, ReactNode])[] }) {
   return (
     <dl className="facts">
       {rows

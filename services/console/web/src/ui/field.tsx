@@ -2,11 +2,11 @@ import { type ReactNode, useId } from 'react';
 
 interface FieldProps {
   label: string;
-  /** What is allowed, or what it means. */
+  /** Help text shown below the control. */
   hint?: ReactNode;
-  /** What is wrong with it. */
+  /** A validation error, shown instead of the hint. */
   error?: string | undefined;
-  /** Gets what ties the control to its texts. */
+  /** Renders the control, given the attributes that link it to its label and hint. */
   children: (control: { id: string; 'aria-describedby': string; 'aria-invalid': boolean }) => ReactNode;
 }
 
@@ -18,7 +18,7 @@ export function Field({ label, hint, error, children }: FieldProps) {
     <div className="field">
       <label htmlFor={id}>{label}</label>
       {children({ id, 'aria-describedby': notes, 'aria-invalid': error !== undefined })}
-      <div id={notes} className="fine">
+      <div id={notes} className="muted">
         {error === undefined ? hint : <span className="wrong">{error}</span>}
       </div>
     </div>

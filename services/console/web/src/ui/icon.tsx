@@ -1,4 +1,4 @@
-// Small pictures beside words, never in place of them.
+// SVG icons. They accompany text and never replace it.
 
 const PATHS = {
   good: 'M3 8.5l3.2 3.2L13 4.8',

@@ -1,22 +1,26 @@
-import type { Reading } from '../api/calls';
-import { span } from '../text/human';
+import type { QueryResult } from '../api/calls';
+import { formatDuration } from '../text/human';
 import { Icon } from './icon';
-import { TroubleNote } from './trouble-note';
+import { ErrorAlert } from './trouble-note';
 import { useNow } from './use-now';
 
-/** Says that what is shown is old because the last call failed; without anything to show, just why. */
-export function OldNote({ reading }: { reading: Pick<Reading<unknown>, 'data' | 'at' | 'trouble'> }) {
-  const { data, at, trouble } = reading;
+/** Warns that the data is stale because the last call failed. Without data, shows only the error. */
+export function StaleDataNotice({
+  query,
+}: {
+  query: Pick<QueryResult<unknown>, 'data' | 'at' | 'apiError'>;
+}) {
+  const { data, at, apiError } = query;
   const now = useNow(1000);
-  if (trouble === undefined) return null;
-  if (data === undefined) return <TroubleNote trouble={trouble} />;
+  if (apiError === undefined) return null;
+  if (data === undefined) return <ErrorAlert apiError={apiError} />;
   return (
-    <div className="old" role="status">
+    <div className="notice" role="status">
       <Icon name="unknown" />
       <p>
-        <strong>This data is {span(now - at)} old:</strong> {trouble.message}
+        <strong>This data is {formatDuration(now - at)} old:</strong> {apiError.message}
         <br />
-        {trouble.remedy} {trouble.isPassing && 'Retrying automatically.'}
+        {apiError.remedy} {apiError.isRetryable && 'Retrying automatically.'}
       </p>
     </div>
   );

@@ -3,13 +3,13 @@ import { useSession } from '../api/session';
 
 interface PageProps {
   title: string;
-  /** Beside the title: a state, or buttons. */
-  beside?: ReactNode;
+  /** Content next to the title, such as a status or buttons. */
+  headerExtra?: ReactNode;
   children: ReactNode;
 }
 
-/** A page with its heading, which is the window's title too. */
-export function Page({ title, beside, children }: PageProps) {
+/** A page with a heading, which also sets the window title. */
+export function Page({ title, headerExtra, children }: PageProps) {
   const environment = useSession().session?.environment?.name ?? 'Meridian';
   useEffect(() => {
     document.title = `${title} · ${environment}`;
@@ -18,7 +18,7 @@ export function Page({ title, beside, children }: PageProps) {
     <div className="page">
       <header className="page-head">
         <h1 title={title}>{title}</h1>
-        {beside}
+        {headerExtra}
       </header>
       {children}
     </div>
@@ -27,24 +27,24 @@ export function Page({ title, beside, children }: PageProps) {
 
 interface PanelProps {
   title: string;
-  beside?: ReactNode;
+  headerExtra?: ReactNode;
   children: ReactNode;
 }
 
-/** A part of a page with a heading of its own. */
-export function Panel({ title, beside, children }: PanelProps) {
+/** A section of a page, with its own heading. */
+export function Panel({ title, headerExtra, children }: PanelProps) {
   return (
     <section className="panel">
       <header className="panel-head">
         <h2>{title}</h2>
-        {beside}
+        {headerExtra}
       </header>
       {children}
     </section>
   );
 }
 
-/** What there is to say where a list has no rows. */
-export function Empty({ children }: { children: ReactNode }) {
+/** The message shown in place of an empty list. */
+export function EmptyState({ children }: { children: ReactNode }) {
   return <p className="empty">{children}</p>;
 }

@@ -1,22 +1,22 @@
 import type { ReactNode, Ref } from 'react';
 
 interface ScrollFrameProps {
-  /** For those who do not see it. */
+  /** The accessible name of the region. */
   label: string;
-  /** It has a height of its own, and scrolls downwards too. */
+  /** Limits the height, so that the content also scrolls vertically. */
   isLong?: boolean;
   ref?: Ref<HTMLElement>;
   children: ReactNode;
 }
 
-/** Something wide that scrolls by itself, so that the page does not. */
+/** A container that scrolls wide content, so that the page itself does not. */
 export function ScrollFrame({ label, isLong = false, ref, children }: ScrollFrameProps) {
   return (
     <section
       ref={ref}
       className={isLong ? 'table-frame long' : 'table-frame'}
       aria-label={label}
-      // biome-ignore lint/a11y/noNoninteractiveTabindex: who has no mouse scrolls it by the keyboard
+      // biome-ignore lint/a11y/noNoninteractiveTabindex: keyboard users need the focus to scroll
       tabIndex={0}
     >
       {children}

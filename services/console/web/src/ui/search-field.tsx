@@ -1,16 +1,16 @@
 import { Icon } from './icon';
-import { useTyping } from './use-typing';
+import { useDebouncedInput } from './use-typing';
 
 interface SearchFieldProps {
   label: string;
   value: string;
-  /** Called once somebody pauses. */
+  /** Called when the user pauses typing. */
   onChange: (value: string) => void;
 }
 
-/** What `/` leads to. */
+/** A debounced search input, which the `/` shortcut focuses. */
 export function SearchField({ label, value, onChange }: SearchFieldProps) {
-  const [typed, setTyped] = useTyping(value, onChange);
+  const [inputText, setInputText] = useDebouncedInput(value, onChange);
   return (
     <div className="search">
       <Icon name="search" />
@@ -21,8 +21,8 @@ export function SearchField({ label, value, onChange }: SearchFieldProps) {
         placeholder={label}
         autoComplete="off"
         spellCheck={false}
-        value={typed}
-        onChange={(event) => setTyped(event.target.value)}
+        value={inputText}
+        onChange={(event) => setInputText(event.target.value)}
       />
     </div>
   );

@@ -1,32 +1,31 @@
-// Values over time, with axes.
+// A time series chart with axes.
 
 import { useEffect, useRef } from 'react';
 import uPlot from 'uplot';
 import 'uplot/dist/uPlot.min.css';
 import { useIsDark } from '../app/theme';
-import { local } from '../text/moments';
+import { formatLocalTime } from '../text/moments';
 
-/** A colour of the theme. */
-export type Ink = 'accent' | 'good' | 'busy' | 'bad' | 'ink-1' | 'ink-2' | 'ink-3' | 'ink-4';
+export type ThemeColour = 'accent' | 'good' | 'busy' | 'bad' | 'ink-1' | 'ink-2' | 'ink-3' | 'ink-4';
 
 export interface Line {
   label: string;
-  ink: Ink;
-  /** As many as there are times; null: not known. */
+  colourName: ThemeColour;
+  /** One value per timestamp, or `null` if unknown. */
   values: readonly (number | null)[];
 }
 
-interface SeriesProps {
-  /** What the chart shows, in words. */
+interface TimeSeriesChartProps {
+  /** The accessible name of the chart. */
   label: string;
-  /** Milliseconds since 1970, rising. */
+  /** Ascending timestamps in epoch milliseconds. */
   at: readonly number[];
   lines: readonly Line[];
   format: (value: number) => string;
   height?: number;
 }
 
-export function Series({ label, at, lines, format, height = 180 }: SeriesProps) {
+export function TimeSeriesChart({ label, at, lines, format, height = 180 }: TimeSeriesChartProps) {
   const frame = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(undefined);
   const isDark = useIsDark();
@@ -35,25 +34,28 @@ export function Series({ label, at, lines, format, height = 180 }: SeriesProps) 
     ...lines.map((line) => line.values),
   ] as unknown as uPlot.AlignedData;
   const latest = useRef(data);
-  const shape = JSON.stringify(lines.map((line) => [line.label, line.ink]));
+  const shape = JSON.stringify(lines.map((line) => [line.label, line.colourName]));
 
-  // biome-ignore lint/correctness/useExhaustiveDependencies: colours are read anew when the theme changes
+  // biome-ignore lint/correctness/useExhaustiveDependencies: colours must be resolved again when the theme changes
   useEffect(() => {
     const parent = frame.current;
     if (parent === null) return;
-    const named = JSON.parse(shape) as [string, Ink][];
+    const named = JSON.parse(shape) as [string, ThemeColour][];
     const axis = { stroke: colour(parent, 'muted'), grid: { stroke: colour(parent, 'line'), width: 1 } };
-    const made = new uPlot(
+    const chart = new uPlot(
       {
         width: parent.clientWidth,
         height,
         series: [
-          { label: '\u00a0', value: (_, seconds) => (seconds === null ? '' : local(seconds * 1000)) },
-          ...named.map(([text, ink]) => ({
+          {
+            label: '\u00a0',
+            value: (_, seconds) => (seconds === null ? '' : formatLocalTime(seconds * 1000)),
+          },
+          ...named.map(([text, colourName]) => ({
             label: text,
-            stroke: colour(parent, ink),
+            stroke: colour(parent, colourName),
             width: 1.5,
-            // Nobody points at a time: a dash would look like a value that is missing.
+            // Show nothing unless the user hovers, because a dash would look like a missing value.
             value: (_: uPlot, value: number | null, __: number, point: number | null) =>
               point === null ? '' : value === null ? '–' : format(value),
           })),
@@ -67,12 +69,12 @@ export function Series({ label, at, lines, format, height = 180 }: SeriesProps) 
       latest.current,
       parent,
     );
-    plot.current = made;
-    const watch = new ResizeObserver(() => made.setSize({ width: parent.clientWidth, height }));
-    watch.observe(parent);
+    plot.current = chart;
+    const observer = new ResizeObserver(() => chart.setSize({ width: parent.clientWidth, height }));
+    observer.observe(parent);
     return () => {
-      watch.disconnect();
-      made.destroy();
+      observer.disconnect();
+      chart.destroy();
       plot.current = undefined;
     };
   }, [shape, height, format, isDark]);
@@ -85,8 +87,8 @@ export function Series({ label, at, lines, format, height = 180 }: SeriesProps) 
   return <figure className="series" aria-label={label} ref={frame} />;
 }
 
-/** What a colour of the theme is now: a canvas does not know the theme. */
-function colour(parent: HTMLElement, name: Ink | 'muted' | 'line'): string {
+/** Resolves a theme colour, because a canvas cannot use CSS variables. */
+function colour(parent: HTMLElement, name: ThemeColour | 'muted' | 'line'): string {
   const probe = document.createElement('span');
   probe.className = `probe-${name}`;
   parent.append(probe);

@@ -1,11 +1,11 @@
-// The lines of a small chart, as SVG draws them.
+// Computes the SVG paths of a sparkline.
 
-/** One path for each stretch of values that are known, from zero at the bottom to the largest at the top. */
+/** Returns one path per run of known values, scaled from zero at the bottom to the maximum at the top. */
 export function sparkPaths(values: readonly (number | undefined)[], width: number, height: number): string[] {
   const largest = Math.max(0, ...values.filter((value) => value !== undefined));
   const step = values.length > 1 ? width / (values.length - 1) : 0;
   const x = (index: number) => round(index * step);
-  // Half a line's width above the edge.
+  // Inset the line, so that its stroke is not clipped.
   const y = (value: number) => round(height - 1 - (largest === 0 ? 0 : (value / largest) * (height - 2)));
   const paths: string[] = [];
   let path = '';
@@ -18,8 +18,8 @@ export function sparkPaths(values: readonly (number | undefined)[], width: numbe
     }
   }
   if (path !== '') paths.push(path);
-  // A single value is a dot, not nothing.
-  return paths.map((one) => (one.includes('L') ? one : `${one}h1`));
+  // Draw an isolated value as a dot.
+  return paths.map((entry) => (entry.includes('L') ? entry : `${entry}h1`));
 }
 
 function round(number: number): number {

@@ -3,15 +3,15 @@ import { sparkPaths } from './spark-paths';
 const WIDTH = 120;
 const HEIGHT = 24;
 
-interface SparkProps {
-  /** What the line shows, in words. */
+interface SparklineProps {
+  /** The accessible name of the chart. */
   label: string;
-  /** Oldest first; undefined where it is not known. */
+  /** The values, oldest first, with `undefined` where unknown. */
   values: readonly (number | undefined)[];
 }
 
-/** A small line without axes. It begins at zero; where nothing is known it has a hole. */
-export function Spark({ label, values }: SparkProps) {
+/** A small line chart without axes. It starts at zero and has breaks at unknown values. */
+export function Sparkline({ label, values }: SparklineProps) {
   return (
     <svg
       className="spark"

@@ -1,11 +1,11 @@
 import type { ReactNode } from 'react';
 import { Icon } from './icon';
 
-/** How something is: well, on its way, bad, not known, or of no matter. */
+/** The severity of a status: healthy, in progress, failed, unknown or neutral. */
 export type Tone = 'good' | 'busy' | 'bad' | 'unknown' | 'quiet';
 
-/** A state as a word, with a colour and a sign for it. */
-export function State({
+/** A status label with a colour and an icon. */
+export function StatusBadge({
   tone,
   title,
   children,

@@ -7,18 +7,29 @@ interface TextFieldProps {
   error?: string | undefined;
   value: string;
   onChange: (value: string) => void;
-  /** Names to choose from; any other can be typed as well. */
-  known?: readonly string[] | undefined;
-  /** Gets the focus when its dialog opens. */
-  isFirst?: boolean;
+  /** Autocomplete suggestions. Other values can be typed too. */
+  suggestions?: readonly string[] | undefined;
+  /** Focuses the field when its dialog opens. */
+  hasInitialFocus?: boolean;
   isRequired?: boolean;
   placeholder?: string;
   inputMode?: 'text' | 'numeric';
 }
 
-/** A line of text: a name, an address, a number. */
+/** A labelled single-line text input. */
 export function TextField(props: TextFieldProps) {
-  const { label, hint, error, value, onChange, known, isFirst, isRequired, placeholder, inputMode } = props;
+  const {
+    label,
+    hint,
+    error,
+    value,
+    onChange,
+    suggestions,
+    hasInitialFocus,
+    isRequired,
+    placeholder,
+    inputMode,
+  } = props;
   const list = useId();
   return (
     <Field label={label} hint={hint} error={error}>
@@ -26,19 +37,19 @@ export function TextField(props: TextFieldProps) {
         <>
           <input
             {...control}
-            data-first={isFirst}
+            data-first={hasInitialFocus}
             required={isRequired}
             placeholder={placeholder}
             inputMode={inputMode}
-            list={known === undefined ? undefined : list}
+            list={suggestions === undefined ? undefined : list}
             autoComplete="off"
             spellCheck={false}
             value={value}
             onChange={(event) => onChange(event.target.value)}
           />
-          {known !== undefined && (
+          {suggestions !== undefined && (
             <datalist id={list}>
-              {known.map((name) => (
+              {suggestions.map((name) => (
                 <option key={name}>{name}</option>
               ))}
             </datalist>

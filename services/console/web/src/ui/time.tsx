@@ -1,21 +1,21 @@
-import { local, utc } from '../text/moments';
+import { formatLocalTime, formatUtc } from '../text/moments';
 
 interface TimeProps {
-  /** Milliseconds since 1970. */
+  /** The time in epoch milliseconds. */
   at: number | bigint;
-  /** With milliseconds. */
+  /** Includes milliseconds. */
   precise?: boolean;
-  /** UTC on a second line; otherwise it is the title. */
-  both?: boolean;
+  /** Shows UTC on a second line as well as in the tooltip. */
+  showUtc?: boolean;
 }
 
-/** A point in time in the reader's zone, with UTC beside it. */
-export function Time({ at, precise = false, both = false }: TimeProps) {
-  const inUtc = utc(at, precise);
+/** Shows a timestamp in the user's time zone, with UTC as a tooltip. */
+export function Time({ at, precise = false, showUtc = false }: TimeProps) {
+  const inUtc = formatUtc(at, precise);
   return (
     <time className="time" title={inUtc}>
-      {local(at, precise)}
-      {both && <small>{inUtc}</small>}
+      {formatLocalTime(at, precise)}
+      {showUtc && <small>{inUtc}</small>}
     </time>
   );
 }

@@ -1,17 +1,20 @@
-import type { Trouble } from '../api/trouble';
+import type { ApiError } from '../api/trouble';
 import { Icon } from './icon';
 
-/** Why a call failed and what to do about it. Nothing where none did, or where logging in helps: that is asked for already. */
-export function TroubleNote({ trouble }: { trouble: Trouble | undefined }) {
-  if (trouble === undefined || trouble.isLogin) return null;
-  const { reason, message, remedy, requestId } = trouble;
+/**
+ * Shows a failed call's error and remedy. Renders nothing for an expired session, which the login dialog
+ * handles.
+ */
+export function ErrorAlert({ apiError }: { apiError: ApiError | undefined }) {
+  if (apiError === undefined || apiError.isSessionExpired) return null;
+  const { reason, message, remedy, requestId } = apiError;
   return (
-    <div className="trouble" role="alert">
+    <div className="error-alert" role="alert">
       <Icon name="bad" />
       <div>
         <p>{message === '' ? reason : message}</p>
         {remedy !== '' && <p>{remedy}</p>}
-        <p className="fine">
+        <p className="muted">
           <code>{reason}</code>
           {requestId !== undefined && (
             <>

@@ -1,11 +1,11 @@
 import { useEffect, useState } from 'react';
 
-/** This machine's clock, read again every so many milliseconds. */
-export function useNow(every: number): number {
+/** Returns the browser's clock, updated at the given interval. */
+export function useNow(refetchIntervalMs: number): number {
   const [now, setNow] = useState(() => Date.now());
   useEffect(() => {
-    const timer = setInterval(() => setNow(Date.now()), every);
+    const timer = setInterval(() => setNow(Date.now()), refetchIntervalMs);
     return () => clearInterval(timer);
-  }, [every]);
+  }, [refetchIntervalMs]);
   return now;
 }

@@ -1,33 +1,32 @@
 import { useEffect, useRef, useState } from 'react';
 
-/** How long somebody who types may pause before it counts. */
-const PAUSE_MS = 150;
+const DEBOUNCE_MS = 150;
 
-/** What is being typed, and how to change it. `onChange` hears of it once somebody pauses. */
-export function useTyping(
+/** Returns an input's text and its setter. `onChange` is called when the user pauses typing. */
+export function useDebouncedInput(
   value: string,
   onChange: (value: string) => void,
-): [string, (typed: string) => void] {
-  const [typed, setTyped] = useState(value);
-  const told = useRef(value);
-  const tell = useRef(onChange);
+): [string, (inputText: string) => void] {
+  const [inputText, setInputText] = useState(value);
+  const lastReported = useRef(value);
+  const onChangeRef = useRef(onChange);
   useEffect(() => {
-    tell.current = onChange;
+    onChangeRef.current = onChange;
   });
   useEffect(() => {
-    // The address was changed elsewhere, as by the back button.
-    if (value !== told.current) {
-      told.current = value;
-      setTyped(value);
+    // The URL was changed externally, for example by the back button.
+    if (value !== lastReported.current) {
+      lastReported.current = value;
+      setInputText(value);
     }
   }, [value]);
   useEffect(() => {
-    if (typed === told.current) return;
+    if (inputText === lastReported.current) return;
     const timer = setTimeout(() => {
-      told.current = typed;
-      tell.current(typed);
-    }, PAUSE_MS);
+      lastReported.current = inputText;
+      onChangeRef.current(inputText);
+    }, DEBOUNCE_MS);
     return () => clearTimeout(timer);
-  }, [typed]);
-  return [typed, setTyped];
+  }, [inputText]);
+  return [inputText, setInputText];
 }

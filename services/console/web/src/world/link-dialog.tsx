@@ -1,74 +1,91 @@
 import { REMEDIES } from 'virtual:reasons';
-import { behind, behindText, goneIn, linkState } from '../cluster/behind';
-import { HOUR, linkKey, parts, type World } from '../cluster/history';
-import { isSilent } from '../cluster/loss';
+import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/behind';
+import { bucketMaxima, HOUR_MS, linkKey, type Overview } from '../cluster/history';
+import { isUnreachable } from '../cluster/loss';
 import type { LinkSample, WorldLink } from '../gen/meridian/v1/cluster_pb';
-import { byteRate, bytes, count, eventRate, short, span } from '../text/human';
+import {
+  formatByteRate,
+  formatBytes,
+  formatCompact,
+  formatCount,
+  formatDuration,
+  formatEventRate,
+} from '../text/human';
 import { Dialog } from '../ui/dialog';
-import { Facts } from '../ui/facts';
+import { DescriptionList } from '../ui/facts';
 import { Icon } from '../ui/icon';
-import { Series } from '../ui/series';
-import { State } from '../ui/state';
+import { TimeSeriesChart } from '../ui/series';
+import { StatusBadge } from '../ui/state';
 
-/** Half a minute each. */
-const PARTS = 120;
+/** Each bucket covers 30 seconds. */
+const BUCKET_COUNT = 120;
 
 interface LinkDialogProps {
   link: WorldLink;
-  world: World;
+  overview: Overview;
   onClose: () => void;
 }
 
-/** One copy: all that is known of it, and its last hour. */
-export default function LinkDialog({ link, world, onClose }: LinkDialogProps) {
-  const { word, tone } = linkState(link, new Set(world.now.regions.filter(isSilent).map(({ name }) => name)));
-  const said = behind(link);
-  const samples = world.links.get(linkKey(link)) ?? [];
-  const of = (value: (sample: LinkSample) => number | undefined) =>
-    parts(samples, world.nowMs, PARTS, value).map((one) => one ?? null);
-  const at = Array.from({ length: PARTS }, (_, part) => world.nowMs - HOUR + ((part + 1) * HOUR) / PARTS);
-  const { link: told, rate } = link;
+/** Shows the status of one replication link and its last hour. */
+export default function LinkDialog({ link, overview, onClose }: LinkDialogProps) {
+  const { word, tone } = linkState(
+    link,
+    new Set(overview.now.regions.filter(isUnreachable).map(({ name }) => name)),
+  );
+  const linkLag = replicationLag(link);
+  const samples = overview.links.get(linkKey(link)) ?? [];
+  const seriesOf = (value: (sample: LinkSample) => number | undefined) =>
+    bucketMaxima(samples, overview.nowMs, BUCKET_COUNT, value).map((entry) => entry ?? null);
+  const timestamps = Array.from(
+    { length: BUCKET_COUNT },
+    (_, part) => overview.nowMs - HOUR_MS + ((part + 1) * HOUR_MS) / BUCKET_COUNT,
+  );
+  const { link: linkStatus, rate } = link;
   return (
     <Dialog title={`Replication from ${link.origin} to ${link.region}`} onClose={onClose} wide>
       <div className="stack">
-        <Facts
+        <DescriptionList
           rows={[
             [
               'Status',
-              <State key="state" tone={tone}>
+              <StatusBadge key="state" tone={tone}>
                 {word}
-              </State>,
+              </StatusBadge>,
             ],
-            ['Replication lag', behindText(said)],
-            ['Lag in bytes', said.bytes === undefined ? undefined : bytes(said.bytes)],
+            ['Replication lag', formatReplicationLag(linkLag)],
+            ['Lag in bytes', linkLag.bytes === undefined ? undefined : formatBytes(linkLag.bytes)],
             [
               'Oldest pending event',
-              said.events === 0n || said.oldestMs === undefined ? undefined : `${span(said.oldestMs)} old`,
+              linkLag.events === 0n || linkLag.oldestMs === undefined
+                ? undefined
+                : `${formatDuration(linkLag.oldestMs)} old`,
             ],
-            ['Backlog', goneIn(link)],
+            ['Backlog', formatCatchUp(link)],
             [
               'Throughput',
-              rate === undefined ? undefined : `${eventRate(rate.events)}, ${byteRate(rate.bytes)}`,
+              rate === undefined
+                ? undefined
+                : `${formatEventRate(rate.events)}, ${formatByteRate(rate.bytes)}`,
             ],
-            ['Relayed through', told?.relay],
+            ['Relayed through', linkStatus?.relay],
             [
               'Round-trip time',
-              told?.roundTripUs === undefined
+              linkStatus?.roundTripUs === undefined
                 ? undefined
-                : `${(Number(told.roundTripUs) / 1000).toFixed(1)} ms`,
+                : `${(Number(linkStatus.roundTripUs) / 1000).toFixed(1)} ms`,
             ],
-            ['Reconnects', told === undefined ? undefined : count(told.reconnects)],
+            ['Reconnects', linkStatus === undefined ? undefined : formatCount(linkStatus.reconnects)],
             [
               'Reported by',
-              link.reportedBy === '' ? undefined : `${link.reportedBy}, ${span(link.ageMs)} ago`,
+              link.reportedBy === '' ? undefined : `${link.reportedBy}, ${formatDuration(link.ageMs)} ago`,
             ],
           ]}
         />
-        {told?.faults.map((fault) => (
-          <div key={`${fault.shard} ${fault.seq}`} className="trouble">
+        {linkStatus?.faults.map((fault) => (
+          <div key={`${fault.shard} ${fault.seq}`} className="error-alert">
             <Icon name="bad" />
             <p>
-              Replication of shard {link.origin}/{fault.shard} stopped after entry {count(fault.seq)}:{' '}
+              Replication of shard {link.origin}/{fault.shard} stopped after entry {formatCount(fault.seq)}:{' '}
               {fault.message} {REMEDIES[fault.reason]} <code>{fault.reason}</code>
             </p>
           </div>
@@ -81,24 +98,26 @@ export default function LinkDialog({ link, world, onClose }: LinkDialogProps) {
         ) : (
           <>
             <h3>Replication lag in events, last hour</h3>
-            <Series
+            <TimeSeriesChart
               label={`Replication lag of ${link.region} behind ${link.origin} over the last hour, in events`}
-              at={at}
+              at={timestamps}
               lines={[
                 {
                   label: 'events behind',
-                  ink: 'ink-1',
-                  values: of(({ events }) => (events === undefined ? undefined : Number(events))),
+                  colourName: 'ink-1',
+                  values: seriesOf(({ events }) => (events === undefined ? undefined : Number(events))),
                 },
               ]}
-              format={short}
+              format={formatCompact}
             />
             <h3>Events mirrored per second, last hour</h3>
-            <Series
+            <TimeSeriesChart
               label={`Events mirrored per second from ${link.origin} to ${link.region} over the last hour`}
-              at={at}
-              lines={[{ label: 'events/s', ink: 'ink-2', values: of((sample) => sample.rate?.events) }]}
-              format={short}
+              at={timestamps}
+              lines={[
+                { label: 'events/s', colourName: 'ink-2', values: seriesOf((sample) => sample.rate?.events) },
+              ]}
+              format={formatCompact}
             />
           </>
         )}

@@ -1,26 +1,26 @@
 import { Link } from '@tanstack/react-router';
-import { behind, behindText, goneIn, linkState } from '../cluster/behind';
-import { linkKey, type World } from '../cluster/history';
-import { isSilent } from '../cluster/loss';
+import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/behind';
+import { linkKey, type Overview } from '../cluster/history';
+import { isUnreachable } from '../cluster/loss';
 import type { WorldLink } from '../gen/meridian/v1/cluster_pb';
-import { byteRate, bytes, eventRate, short, span } from '../text/human';
+import { formatByteRate, formatBytes, formatCompact, formatDuration, formatEventRate } from '../text/human';
 import { Icon } from '../ui/icon';
 import { ScrollFrame } from '../ui/scroll-frame';
-import { State } from '../ui/state';
+import { StatusBadge } from '../ui/state';
 import styles from './world.module.css';
 
-/** With more regions than this a cell has room for one number. */
-const ROOMY = 5;
+/** With more regions than this, each cell shows only one number. */
+const MAX_DETAILED_REGIONS = 5;
 
-/** Who writes, by who holds a copy. */
-export function Matrix({ world }: { world: World }) {
-  const names = world.now.regions.map((region) => region.name);
-  const links = new Map(world.now.links.map((link) => [linkKey(link), link]));
-  const isDense = names.length > ROOMY;
-  const silent = new Set(world.now.regions.filter(isSilent).map(({ name }) => name));
+/** A table of replication lag, with a row per origin and a column per mirror. */
+export function LagMatrix({ overview }: { overview: Overview }) {
+  const names = overview.now.regions.map((region) => region.name);
+  const links = new Map(overview.now.links.map((link) => [linkKey(link), link]));
+  const isDense = names.length > MAX_DETAILED_REGIONS;
+  const unreachable = new Set(overview.now.regions.filter(isUnreachable).map(({ name }) => name));
   return (
     <>
-      <p className="fine">
+      <p className="muted">
         Rows are origin regions, and columns are the regions that mirror them. Select a cell to see the last
         hour.
       </p>
@@ -31,7 +31,7 @@ export function Matrix({ world }: { world: World }) {
               <td />
               {names.map((name) => (
                 <th key={name} scope="col">
-                  <span className="cut" title={name}>
+                  <span className="truncate" title={name}>
                     to {name}
                   </span>
                 </th>
@@ -42,7 +42,7 @@ export function Matrix({ world }: { world: World }) {
             {names.map((origin) => (
               <tr key={origin}>
                 <th scope="row">
-                  <span className="cut" title={origin}>
+                  <span className="truncate" title={origin}>
                     {origin}
                   </span>
                 </th>
@@ -51,7 +51,7 @@ export function Matrix({ world }: { world: World }) {
                     key={region}
                     link={links.get(linkKey({ origin, region }))}
                     isOwn={origin === region}
-                    silent={silent}
+                    unreachable={unreachable}
                     isDense={isDense}
                   />
                 ))}
@@ -67,46 +67,46 @@ export function Matrix({ world }: { world: World }) {
 interface CellProps {
   link: WorldLink | undefined;
   isOwn: boolean;
-  /** Regions that do not answer. */
-  silent: ReadonlySet<string>;
+  /** The names of the unreachable regions. */
+  unreachable: ReadonlySet<string>;
   isDense: boolean;
 }
 
-function Cell({ link, isOwn, silent, isDense }: CellProps) {
+function Cell({ link, isOwn, unreachable, isDense }: CellProps) {
   if (isOwn) return <td className={styles.own}>origin</td>;
   if (link === undefined) return <td>–</td>;
-  const { word, tone } = linkState(link, silent);
-  const said = behind(link);
+  const { word, tone } = linkState(link, unreachable);
+  const linkLag = replicationLag(link);
   return (
     <td className={tone === 'bad' ? styles.bad : undefined}>
-      <Link to="/" search={{ link: linkKey(link) }} title={`${word}, ${behindText(said)}`}>
-        <span className="unseen">
+      <Link to="/" search={{ link: linkKey(link) }} title={`${word}, ${formatReplicationLag(linkLag)}`}>
+        <span className="visually-hidden">
           {link.origin} to {link.region}: {isDense && word}
         </span>
         {isDense ? (
           <span className={`state tone-${tone}`}>
             <Icon name={tone} />
-            <span>{lag(said)}</span>
+            <span>{lag(linkLag)}</span>
           </span>
         ) : (
           <>
-            <State tone={tone}>{word}</State>
-            <span>{behindText(said)}</span>
-            <span className="fine">
-              {said.events !== undefined && said.events > 0n
+            <StatusBadge tone={tone}>{word}</StatusBadge>
+            <span>{formatReplicationLag(linkLag)}</span>
+            <span className="muted">
+              {linkLag.events !== undefined && linkLag.events > 0n
                 ? [
-                    said.bytes !== undefined && bytes(said.bytes),
-                    said.oldestMs !== undefined && span(said.oldestMs),
-                    goneIn(link),
+                    linkLag.bytes !== undefined && formatBytes(linkLag.bytes),
+                    linkLag.oldestMs !== undefined && formatDuration(linkLag.oldestMs),
+                    formatCatchUp(link),
                   ]
                     .filter(Boolean)
                     .join(' · ')
                 : '\u00a0'}
             </span>
-            <span className="fine">
+            <span className="muted">
               {link.rate === undefined
                 ? '\u00a0'
-                : `receiving ${eventRate(link.rate.events)}, ${byteRate(link.rate.bytes)}`}
+                : `receiving ${formatEventRate(link.rate.events)}, ${formatByteRate(link.rate.bytes)}`}
             </span>
           </>
         )}
@@ -115,11 +115,11 @@ function Cell({ link, isOwn, silent, isDense }: CellProps) {
   );
 }
 
-/** The one number that a dense cell has: how long, or else how many. */
-function lag({ events, oldestMs, atLeast }: ReturnType<typeof behind>): string {
+/** Formats the lag for a dense cell: the age if known, or else the event count. */
+function lag({ events, oldestMs, atLeast }: ReturnType<typeof replicationLag>): string {
   if (events === 0n) return '0';
-  if (oldestMs !== undefined) return span(oldestMs);
+  if (oldestMs !== undefined) return formatDuration(oldestMs);
   return events === undefined && atLeast === 0n
     ? '?'
-    : `${short(events ?? atLeast)}${events === undefined ? '+' : ''}`;
+    : `${formatCompact(events ?? atLeast)}${events === undefined ? '+' : ''}`;
 }

@@ -1,54 +1,56 @@
 import { Link } from '@tanstack/react-router';
-import { firstFull, fullText, isFullSoon, usedPart } from '../cluster/disk';
-import { parts, type World } from '../cluster/history';
-import { isSilent, lossOf } from '../cluster/loss';
+import { firstToFill, formatDiskFull, isFullSoon, usedFraction } from '../cluster/disk';
+import { bucketMaxima, type Overview } from '../cluster/history';
+import { isUnreachable, regionDataAtRisk } from '../cluster/loss';
 import { MissedLink } from '../cluster/missed-link';
 import type { NodeNames } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
 import type { WorldNode, WorldRegion } from '../gen/meridian/v1/cluster_pb';
-import { byteRate, eventRate, percent, span } from '../text/human';
+import { formatByteRate, formatDuration, formatEventRate, formatPercent } from '../text/human';
 import { Icon } from '../ui/icon';
-import { Spark } from '../ui/spark';
-import { State } from '../ui/state';
+import { Sparkline } from '../ui/spark';
+import { StatusBadge } from '../ui/state';
 import styles from './world.module.css';
 
-/** Minutes of an hour. */
-const PARTS = 60;
+/** One bucket per minute. */
+const BUCKET_COUNT = 60;
 
 interface RegionCardProps {
   region: WorldRegion;
-  world: World;
-  /** Events that its readers never see. */
+  overview: Overview;
+  /** The number of events that the region's consumers will never receive. */
   missed: number;
   nameOf: NodeNames;
 }
 
-/** A region at a glance. */
-export function RegionCard({ region, world, missed, nameOf }: RegionCardProps) {
+/** A summary of one region on the Overview page. */
+export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps) {
   const { name, published, ageMs } = region;
-  const lost = lossOf(region);
-  const history = world.regions.get(name) ?? [];
-  // One that is full within a day says so itself, below.
-  const full = firstFull(region.nodes);
+  const atRisk = regionDataAtRisk(region);
+  const history = overview.regions.get(name) ?? [];
+  // A disk that fills within a day is flagged on its node's chip instead.
+  const full = firstToFill(region.nodes);
   return (
     <section className={styles.card} aria-label={`Region ${name}`}>
       <header>
         <h2>
-          <Link to="/regions/$region" params={{ region: name }} className="cut" title={name}>
+          <Link to="/regions/$region" params={{ region: name }} className="truncate" title={name}>
             {name}
           </Link>
         </h2>
-        {isSilent(region) ? (
-          <State tone="bad" title={region.unreachable}>
+        {isUnreachable(region) ? (
+          <StatusBadge tone="bad" title={region.unreachable}>
             Unreachable
-          </State>
+          </StatusBadge>
         ) : (
-          <State tone="good">Healthy</State>
+          <StatusBadge tone="good">Healthy</StatusBadge>
         )}
       </header>
-      {isSilent(region) && (
+      {isUnreachable(region) && (
         <p className={styles.age}>
-          {ageMs === undefined ? 'No status reported yet' : `Last status reported ${span(ageMs)} ago`}
+          {ageMs === undefined
+            ? 'No status reported yet'
+            : `Last status reported ${formatDuration(ageMs)} ago`}
           {region.unreachable !== '' && `: ${region.unreachable}`}
         </p>
       )}
@@ -58,11 +60,11 @@ export function RegionCard({ region, world, missed, nameOf }: RegionCardProps) {
         </p>
       )}
       <div className={styles.loss}>
-        <span className="fine">Data at risk (RPO)</span>
-        <strong className={`tone-${lost.tone}`}>
-          <Icon name={lost.tone} /> {lost.what}
+        <span className="muted">Data at risk (RPO)</span>
+        <strong className={`tone-${atRisk.tone}`}>
+          <Icon name={atRisk.tone} /> {atRisk.summary}
         </strong>
-        <span className="fine">{lost.more === '' ? '\u00a0' : lost.more}</span>
+        <span className="muted">{atRisk.details === '' ? '\u00a0' : atRisk.details}</span>
       </div>
       <dl className={styles.lines}>
         <dt>Publish rate</dt>
@@ -71,22 +73,23 @@ export function RegionCard({ region, world, missed, nameOf }: RegionCardProps) {
             'unknown'
           ) : (
             <>
-              {eventRate(published.events)} <span className="fine">{byteRate(published.bytes)}</span>
+              {formatEventRate(published.events)}{' '}
+              <span className="muted">{formatByteRate(published.bytes)}</span>
             </>
           )}
         </dd>
         <dd>
-          <Spark
+          <Sparkline
             label={`Events published in ${name} over the last hour`}
-            values={parts(history, world.nowMs, PARTS, (sample) => sample.published?.events)}
+            values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, (sample) => sample.published?.events)}
           />
         </dd>
         <dt>At risk</dt>
-        <dd className="fine">last hour</dd>
+        <dd className="muted">last hour</dd>
         <dd>
-          <Spark
+          <Sparkline
             label={`Events at risk in ${name} over the last hour`}
-            values={parts(history, world.nowMs, PARTS, ({ atRiskEvents }) =>
+            values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, ({ atRiskEvents }) =>
               atRiskEvents === undefined ? undefined : Number(atRiskEvents),
             )}
           />
@@ -94,8 +97,8 @@ export function RegionCard({ region, world, missed, nameOf }: RegionCardProps) {
         {full?.node && !isFullSoon(full.usage) && (
           <>
             <dt>Disk full</dt>
-            <dd>{fullText(full.usage, world.nowMs)}</dd>
-            <dd className="fine">first: {nameOf(full.node.id)}</dd>
+            <dd>{formatDiskFull(full.usage, overview.nowMs)}</dd>
+            <dd className="muted">first: {nameOf(full.node.id)}</dd>
           </>
         )}
       </dl>
@@ -111,7 +114,7 @@ export function RegionCard({ region, world, missed, nameOf }: RegionCardProps) {
 function NodeChip({ row: { node, usage }, nameOf }: { row: WorldNode; nameOf: NodeNames }) {
   if (node === undefined) return null;
   const state = nodeState(node);
-  const used = usedPart(usage);
+  const used = usedFraction(usage);
   return (
     <li>
       <Link to="/node" search={{ id: node.id }} title={`node ${node.id}: ${state}`}>
@@ -122,9 +125,9 @@ function NodeChip({ row: { node, usage }, nameOf }: { row: WorldNode; nameOf: No
         {state !== 'live' && ` ${state}`}
         {used !== undefined &&
           (isFullSoon(usage) ? (
-            <State tone="bad">disk full in {span(usage?.fullInMs ?? 0n)}</State>
+            <StatusBadge tone="bad">disk full in {formatDuration(usage?.fullInMs ?? 0n)}</StatusBadge>
           ) : (
-            <span className="fine">disk {percent(used)}</span>
+            <span className="muted">disk {formatPercent(used)}</span>
           ))}
       </Link>
     </li>

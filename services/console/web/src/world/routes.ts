@@ -1,15 +1,15 @@
 import { createRoute, lazyRouteComponent } from '@tanstack/react-router';
 import { rootRoute } from '../app/root-route';
-import { text } from '../text/address';
+import { textParam } from '../text/address';
 
-export interface WorldSearch {
+export interface OverviewSearch {
   /** The link whose last hour is shown, as `ORIGIN/REGION`. */
   link?: string | undefined;
 }
 
-export const worldRoute = createRoute({
+export const overviewRoute = createRoute({
   getParentRoute: () => rootRoute,
   path: '/',
-  validateSearch: (search: Record<string, unknown>): WorldSearch => ({ link: text(search.link) }),
-  component: lazyRouteComponent(() => import('./world-page'), 'WorldPage'),
+  validateSearch: (search: Record<string, unknown>): OverviewSearch => ({ link: textParam(search.link) }),
+  component: lazyRouteComponent(() => import('./world-page'), 'OverviewPage'),
 });

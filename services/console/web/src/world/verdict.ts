@@ -1,34 +1,35 @@
-// The whole world in a line.
+// Summarises the cluster's health in one line.
 
 import { linkState } from '../cluster/behind';
 import { isFullSoon } from '../cluster/disk';
-import { isSilent } from '../cluster/loss';
+import { isUnreachable } from '../cluster/loss';
 import { nodeState } from '../cluster/node-state';
 import type { GetWorldResponse, WorldRegion } from '../gen/meridian/v1/cluster_pb';
-import { counted } from '../text/human';
+import { pluralise } from '../text/human';
 import type { Tone } from '../ui/state';
 
-/** What is worst, first. `missing` are the regions whose readers never see some events. */
-export function verdict(
-  world: GetWorldResponse,
+/** Lists the most severe problems first. `missing` names the regions that missed events. */
+export function clusterHealth(
+  overview: GetWorldResponse,
   missing: readonly string[] = [],
 ): { tone: Tone; text: string } {
-  const silent = world.regions.filter(isSilent);
-  const silentNames = new Set(silent.map(({ name }) => name));
-  const full = world.regions.flatMap((region) => region.nodes).filter(({ usage }) => isFullSoon(usage));
-  const dead = world.regions.flatMap((region) => region.nodes).filter((row) => isDead(row.node));
-  const links = (tone: Tone) => world.links.filter((link) => linkState(link, silentNames).tone === tone);
-  const faults = [
-    silent.length > 0 && `${names(silent)} ${silent.length === 1 ? 'is' : 'are'} unreachable`,
-    dead.length > 0 && `${counted(dead.length, 'node')} dead`,
-    full.length > 0 && `${counted(full.length, 'disk')} full within a day`,
+  const unreachable = overview.regions.filter(isUnreachable);
+  const silentNames = new Set(unreachable.map(({ name }) => name));
+  const full = overview.regions.flatMap((region) => region.nodes).filter(({ usage }) => isFullSoon(usage));
+  const dead = overview.regions.flatMap((region) => region.nodes).filter((row) => isDead(row.node));
+  const links = (tone: Tone) => overview.links.filter((link) => linkState(link, silentNames).tone === tone);
+  const problems = [
+    unreachable.length > 0 && `${names(unreachable)} ${unreachable.length === 1 ? 'is' : 'are'} unreachable`,
+    dead.length > 0 && `${pluralise(dead.length, 'node')} dead`,
+    full.length > 0 && `${pluralise(full.length, 'disk')} full within a day`,
     missing.length > 0 && `${missing.join(', ')} ${missing.length === 1 ? 'has' : 'have'} missed events`,
-    links('bad').length > 0 && `${counted(links('bad').length, 'link', 'links')} not replicating`,
+    links('bad').length > 0 && `${pluralise(links('bad').length, 'link', 'links')} not replicating`,
   ].filter((fault) => fault !== false);
-  if (faults.length > 0) return { tone: 'bad', text: faults.join(', ') };
+  if (problems.length > 0) return { tone: 'bad', text: problems.join(', ') };
   const busy = links('busy').length + links('unknown').length;
-  if (busy > 0) return { tone: 'busy', text: `${counted(busy, 'link', 'links')} catching up or connecting` };
-  return { tone: 'good', text: `${counted(world.regions.length, 'region')} healthy` };
+  if (busy > 0)
+    return { tone: 'busy', text: `${pluralise(busy, 'link', 'links')} catching up or connecting` };
+  return { tone: 'good', text: `${pluralise(overview.regions.length, 'region')} healthy` };
 }
 
 function isDead(node: WorldRegion['nodes'][number]['node']): boolean {

@@ -1,15 +1,15 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import type { Invoice } from '../../gen/meridian/v1/invoice_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { TextField } from '../../ui/text-field';
-import { amountError, exact, money } from '../decimal';
+import { amountError, formatMoney, parseDecimal } from '../decimal';
 import { option } from '../forms';
 import { BILLING } from '../reads';
 
-/** Gives back an invoice, or some of it. */
+/** Issues a credit note for all or part of an invoice. */
 export function CreditDialog({
   invoice: { number, lines, currency },
   onClose,
@@ -17,31 +17,34 @@ export function CreditDialog({
   invoice: Invoice;
   onClose: () => void;
 }) {
-  const credit = useAct(BILLING.createCreditNote);
+  const credit = useRpcMutation(BILLING.createCreditNote);
   const navigate = useNavigate();
   const [line, setLine] = useState(0);
   const [amount, setAmount] = useState('');
   const [reason, setReason] = useState('');
   const isReady = reason.trim() !== '' && amountError(amount) === undefined;
-  const words = [
+  const args = [
     ...option('--reason', reason),
     ...(line > 0 ? ['--line', String(line)] : []),
     ...(amount === '' ? [] : ['--amount', amount]),
   ];
   const choices = lines
-    .filter((one) => exact(one.amount) > 0n)
+    .filter((entry) => parseDecimal(entry.amount) > 0n)
     .map(
-      (one) =>
-        [one.number, `line ${one.number}: ${one.description}, ${money(one.amount, currency)}`] as const,
+      (entry) =>
+        [
+          entry.number,
+          `line ${entry.number}: ${entry.description}, ${formatMoney(entry.amount, currency)}`,
+        ] as const,
     );
   return (
     <ActionDialog
       title={`Credit note for ${number}`}
       verb="Issue credit note"
-      command={isReady ? ['invoice', 'credit', number, ...words] : undefined}
+      command={isReady ? ['invoice', 'credit', number, ...args] : undefined}
       confirm={number}
       isReady={isReady}
-      act={credit}
+      mutation={credit}
       onRun={() =>
         credit.run(
           { invoice: number, line, amount, reason },

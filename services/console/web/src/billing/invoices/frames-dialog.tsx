@@ -2,20 +2,23 @@ import { useMemo } from 'react';
 import { usePages } from '../../api/pages';
 import type { LineFrame } from '../../gen/meridian/v1/billing_pb';
 import type { Invoice, InvoiceLine } from '../../gen/meridian/v1/invoice_pb';
-import { counted } from '../../text/human';
+import { pluralise } from '../../text/human';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Dialog } from '../../ui/dialog';
-import { State } from '../../ui/state';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import { TroubleNote } from '../../ui/trouble-note';
-import { grouped } from '../decimal';
-import { countOf, exactly } from '../meters';
-import { Key } from '../parts';
-import { BILLING, fresh, REPLAYED } from '../reads';
+import { ErrorAlert } from '../../ui/trouble-note';
+import { groupDigits } from '../decimal';
+import { formatExactCount, parseCount } from '../meters';
+import { OptionalName } from '../parts';
+import { BILLING, REPLAY_OPTIONS, withoutPlaceholder } from '../reads';
 
 type Row = LineFrame & { at: number };
 
-/** The usage frames that a line comes from. Each page is computed from the first frame on, so more are read only as somebody scrolls. */
+/**
+ * Lists the usage frames behind an invoice line. The node computes each page from the first frame, so pages
+ * load only on scroll.
+ */
 export function FramesDialog({
   invoice,
   line,
@@ -26,7 +29,7 @@ export function FramesDialog({
   onClose: () => void;
 }) {
   const { number, organisation, month } = invoice;
-  const pages = fresh(
+  const pages = withoutPlaceholder(
     usePages(
       BILLING.listLineFrames,
       (pageToken) => ({
@@ -34,30 +37,30 @@ export function FramesDialog({
         line: line.number,
         pageToken,
       }),
-      (answer) => ({ rows: [answer], next: answer.nextPageToken }),
-      REPLAYED,
+      (response) => ({ rows: [response], next: response.nextPageToken }),
+      REPLAY_OPTIONS,
     ),
   );
   const rows = useMemo(
-    () => pages.rows.flatMap(({ frames }) => frames).map((frame, at) => ({ ...frame, at })),
+    () => pages.rows.flatMap(({ frames }) => frames).map((frame, index) => ({ ...frame, at: index })),
     [pages.rows],
   );
   const [first] = pages.rows;
-  const isSame = countOf(first?.counted) === countOf(first?.line?.counted);
+  const isSame = parseCount(first?.counted) === parseCount(first?.line?.counted);
   return (
     <Dialog title={`Usage frames for line ${line.number}: ${line.description}`} wide onClose={onClose}>
       <div className="stack">
-        <TroubleNote trouble={pages.trouble} />
+        <ErrorAlert apiError={pages.apiError} />
         {first === undefined ? (
-          pages.trouble === undefined && <p role="status">Reading system/usage from the beginning…</p>
+          pages.apiError === undefined && <p role="status">Reading system/usage from the beginning…</p>
         ) : (
           <p role="status">
-            <State tone={isSame ? 'good' : 'bad'}>
-              {counted(first.count, 'frame')} with a total of {exactly(line.meter, first.counted)}.{' '}
+            <StatusBadge tone={isSame ? 'good' : 'bad'}>
+              {pluralise(first.count, 'frame')} with a total of {formatExactCount(line.meter, first.counted)}.{' '}
               {isSame
                 ? 'This matches the invoice line.'
-                : `This does not match the invoice line, which bills ${grouped(first.line?.counted ?? '')}.`}
-            </State>
+                : `This does not match the invoice line, which bills ${groupDigits(first.line?.counted ?? '')}.`}
+            </StatusBadge>
           </p>
         )}
         {rows.length > 0 && (
@@ -67,7 +70,7 @@ export function FramesDialog({
             rows={rows}
             rowKey={({ at }) => String(at)}
             total={pages.hasMore ? Number(first?.count) : undefined}
-            onEnd={pages.trouble === undefined ? pages.more : undefined}
+            onEnd={pages.apiError === undefined ? pages.loadMore : undefined}
           />
         )}
       </div>
@@ -80,7 +83,7 @@ const COLUMNS: Column<Row>[] = [
   { id: 'region', header: 'Region', cell: ({ region }) => region },
   { id: 'offset', header: 'Offset', numeric: true, cell: ({ offset }) => String(offset) },
   { id: 'tenant', header: 'Tenant', cell: ({ tenant }) => tenant },
-  { id: 'stream', header: 'Stream', cell: ({ stream }) => <Key name={stream} /> },
-  { id: 'counted', header: 'Quantity', numeric: true, cell: (frame) => grouped(frame.counted) },
-  { id: 'source', header: 'Source', width: '35%', cell: ({ source }) => <Key name={source} /> },
+  { id: 'stream', header: 'Stream', cell: ({ stream }) => <OptionalName name={stream} /> },
+  { id: 'counted', header: 'Quantity', numeric: true, cell: (frame) => groupDigits(frame.counted) },
+  { id: 'source', header: 'Source', width: '35%', cell: ({ source }) => <OptionalName name={source} /> },
 ];

@@ -1,33 +1,33 @@
-// An invoice, a credit note or a draft as a page.
+// The page for an invoice, a credit note or a draft.
 
 import { Link, useParams } from '@tanstack/react-router';
 import { useMemo } from 'react';
-import { useAct, useRead } from '../../api/calls';
-import { useMay } from '../../api/permissions';
+import { useRpcMutation, useRpcQuery } from '../../api/calls';
+import { useHasPermission } from '../../api/permissions';
 import { GetInvoiceRequest_Format as Format } from '../../gen/meridian/v1/billing_pb';
 import { type Invoice, Invoice_Kind, type InvoiceLine } from '../../gen/meridian/v1/invoice_pb';
-import { save } from '../../streams/events/save';
+import { downloadFile } from '../../streams/events/save';
 import { type Column, DataTable } from '../../ui/data-table';
-import { Facts } from '../../ui/facts';
-import { Empty, Panel } from '../../ui/page';
-import { State } from '../../ui/state';
+import { DescriptionList } from '../../ui/facts';
+import { EmptyState, Panel } from '../../ui/page';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import { TroubleNote } from '../../ui/trouble-note';
+import { ErrorAlert } from '../../ui/trouble-note';
 import styles from '../billing.module.css';
 import { BillingFrame } from '../billing-frame';
-import { exact, grouped, money, perCent, sum } from '../decimal';
-import { heading } from '../meters';
-import { Key, Loaded, NameChoice, Opens, Share } from '../parts';
-import { BILLING, GROWING, useMetering } from '../reads';
-import { useAddress } from '../use-address';
+import { formatMoney, groupDigits, parseDecimal, percentage, sum } from '../decimal';
+import { capitalise } from '../meters';
+import { DialogButton, Loaded, NameSelect, OptionalName, PercentBar } from '../parts';
+import { BILLING, USAGE_QUERY_OPTIONS, useMetering } from '../reads';
+import { useBillingSearch } from '../use-address';
 import { CreditDialog } from './credit-dialog';
 import { FramesDialog } from './frames-dialog';
 import { NumberLink } from './number-link';
-import { ProofPanel } from './proof-panel';
+import { VerificationPanel } from './proof-panel';
 import { SealDialog } from './seal-dialog';
 import { type LabelShare, labelKeys, sharesBy } from './shares';
 
-type Named = { number: string } | { organisation: string; month: string };
+type InvoiceRef = { number: string } | { organisation: string; month: string };
 
 const FORMATS = [
   ['PDF', Format.PDF],
@@ -38,73 +38,85 @@ const FORMATS = [
 
 export function InvoicePage() {
   const { number } = useParams({ from: '/billing/invoices/$number' });
-  return <Document key={number} title={number} named={{ number }} />;
+  return <Document key={number} title={number} invoiceRef={{ number }} />;
 }
 
-/** An organisation's month. Once that is sealed, the same address shows the invoice. */
+/** Shows an organisation's draft for a month. Once the month is sealed, the same URL shows the invoice. */
 export function DraftPage() {
   const { name } = useParams({ from: '/billing/drafts/$name' });
-  const { month = '' } = useAddress().search;
+  const { month = '' } = useBillingSearch().search;
   return (
-    <Document key={`${name} ${month}`} title={`Draft for ${name}`} named={{ organisation: name, month }} />
+    <Document
+      key={`${name} ${month}`}
+      title={`Draft for ${name}`}
+      invoiceRef={{ organisation: name, month }}
+    />
   );
 }
 
-function Document({ title, named }: { title: string; named: Named }) {
-  const { search, go, close } = useAddress();
-  const bills = useMay('manage-billing');
+function Document({ title, invoiceRef }: { title: string; invoiceRef: InvoiceRef }) {
+  const { search, pushSearch, close } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
   const metering = useMetering().data?.metering;
-  const reading = useRead(
+  const query = useRpcQuery(
     BILLING.getInvoice,
-    { invoice: named },
-    'number' in named ? { timeoutMs: GROWING.timeoutMs } : GROWING,
+    { invoice: invoiceRef },
+    'number' in invoiceRef ? { timeoutMs: USAGE_QUERY_OPTIONS.timeoutMs } : USAGE_QUERY_OPTIONS,
   );
-  const invoice = reading.data?.invoice;
+  const invoice = query.data?.invoice;
   const isDraft = invoice?.number === '';
   const isNote = invoice?.kind === Invoice_Kind.CREDIT_NOTE;
-  const mayCredit = bills && invoice !== undefined && !isDraft && !isNote;
+  const canCredit = canManageBilling && invoice !== undefined && !isDraft && !isNote;
   const line = invoice?.lines.find(({ number }) => number === search.line);
   return (
     <BillingFrame
       title={invoice?.number ? `${isNote ? 'Credit note' : 'Invoice'} ${invoice.number}` : title}
-      needs="owns"
-      beside={
-        mayCredit ? (
-          <Opens dialog="credit">Credit note…</Opens>
+      needs="ownsOrganisation"
+      headerExtra={
+        canCredit ? (
+          <DialogButton dialog="credit">Credit note…</DialogButton>
         ) : (
-          bills &&
+          canManageBilling &&
           isDraft && (
-            <Opens dialog="seal" isPrimary>
+            <DialogButton dialog="seal" isPrimary>
               Seal…
-            </Opens>
+            </DialogButton>
           )
         )
       }
     >
-      <Loaded reading={reading}>
+      <Loaded query={query}>
         {({ creditNotes }) =>
           invoice && (
             <>
-              <Head invoice={invoice} notes={creditNotes} named={named} />
+              <InvoiceSummary invoice={invoice} notes={creditNotes} invoiceRef={invoiceRef} />
               <Lines invoice={invoice} />
-              {invoice.tenants.length > 0 && <Shares invoice={invoice} />}
-              {!isDraft && <ProofPanel invoice={invoice} />}
+              {invoice.tenants.length > 0 && <CostBreakdown invoice={invoice} />}
+              {!isDraft && <VerificationPanel invoice={invoice} />}
             </>
           )
         }
       </Loaded>
       {invoice && line && (
-        <FramesDialog invoice={invoice} line={line} onClose={() => go({ line: undefined })} />
+        <FramesDialog invoice={invoice} line={line} onClose={() => pushSearch({ line: undefined })} />
       )}
-      {mayCredit && search.do === 'credit' && <CreditDialog invoice={invoice} onClose={close} />}
-      {bills && invoice && metering && search.do === 'seal' && (
-        <SealDialog metering={metering} proposed={invoice} onClose={close} />
+      {canCredit && search.do === 'credit' && <CreditDialog invoice={invoice} onClose={close} />}
+      {canManageBilling && invoice && metering && search.do === 'seal' && (
+        <SealDialog metering={metering} initial={invoice} onClose={close} />
       )}
     </BillingFrame>
   );
 }
 
-function Head({ invoice, notes, named }: { invoice: Invoice; notes: readonly Invoice[]; named: Named }) {
+function InvoiceSummary({
+  invoice,
+  notes,
+  invoiceRef,
+}: {
+  invoice: Invoice;
+  notes: readonly Invoice[];
+  invoiceRef: InvoiceRef;
+}) {
   const {
     number,
     organisation,
@@ -120,23 +132,23 @@ function Head({ invoice, notes, named }: { invoice: Invoice; notes: readonly Inv
     corrects,
     reason,
   } = invoice;
-  const fetchFile = useAct(BILLING.getInvoice, { timeoutMs: GROWING.timeoutMs });
+  const fetchFile = useRpcMutation(BILLING.getInvoice, { timeoutMs: USAGE_QUERY_OPTIONS.timeoutMs });
   const download = (format: Format) =>
-    fetchFile.run({ invoice: named, format }, ({ fileName, file }) => save(fileName, file));
+    fetchFile.run({ invoice: invoiceRef, format }, ({ fileName, file }) => downloadFile(fileName, file));
   return (
     <Panel
       title={`${displayName || organisation}, ${month}`}
-      beside={
+      headerExtra={
         number === '' ? (
-          <State tone="busy">Draft: updated as usage accrues</State>
+          <StatusBadge tone="busy">Draft: updated as usage accrues</StatusBadge>
         ) : (
-          <State tone="good">{early ? 'Sealed early' : 'Sealed'}</State>
+          <StatusBadge tone="good">{early ? 'Sealed early' : 'Sealed'}</StatusBadge>
         )
       }
     >
-      <Facts
+      <DescriptionList
         rows={[
-          ['Total', <strong key="total">{money(total, currency)}</strong>],
+          ['Total', <strong key="total">{formatMoney(total, currency)}</strong>],
           ['Issuer', issuer],
           ['Organisation', organisation],
           [
@@ -160,13 +172,13 @@ function Head({ invoice, notes, named }: { invoice: Invoice; notes: readonly Inv
             notes.length > 0 &&
               notes.map((note) => (
                 <p key={note.number}>
-                  <NumberLink number={note.number} />: {money(note.total, currency)}
+                  <NumberLink number={note.number} />: {formatMoney(note.total, currency)}
                 </p>
               )),
           ],
           [
             'Total after credits',
-            notes.length > 0 && money(sum([total, ...notes.map((note) => note.total)]), currency),
+            notes.length > 0 && formatMoney(sum([total, ...notes.map((note) => note.total)]), currency),
           ],
         ]}
       />
@@ -184,13 +196,13 @@ function Head({ invoice, notes, named }: { invoice: Invoice; notes: readonly Inv
           </button>
         ))}
       </div>
-      <TroubleNote trouble={fetchFile.trouble} />
+      <ErrorAlert apiError={fetchFile.apiError} />
     </Panel>
   );
 }
 
 function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
-  const { go } = useAddress();
+  const { pushSearch } = useBillingSearch();
   const columns: Column<InvoiceLine>[] = [
     { id: 'number', header: 'Line', width: '3rem', cell: ({ number }) => number },
     {
@@ -200,10 +212,10 @@ function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
         <>
           {description}
           {steps.length > 0 && (
-            <ol className={`fine ${styles.bare}`}>
-              {steps.map((step, at) => (
-                // biome-ignore lint/suspicious/noArrayIndexKey: a step is its place
-                <li key={at}>{step}</li>
+            <ol className={`muted ${styles.bare}`}>
+              {steps.map((step, index) => (
+                // biome-ignore lint/suspicious/noArrayIndexKey: steps have no identity but their index
+                <li key={index}>{step}</li>
               ))}
             </ol>
           )}
@@ -215,7 +227,7 @@ function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
       header: 'Period',
       cell: ({ firstDay, lastDay }) =>
         firstDay !== '' && (
-          <span className="whole">
+          <span className="nowrap">
             {firstDay} to {lastDay}
           </span>
         ),
@@ -224,9 +236,9 @@ function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
       id: 'quantity',
       header: 'Quantity',
       numeric: true,
-      cell: ({ quantity, unit }) => `${grouped(quantity)} ${unit}`,
+      cell: ({ quantity: formatQuantity, unit }) => `${groupDigits(formatQuantity)} ${unit}`,
     },
-    { id: 'amount', header: 'Amount', numeric: true, cell: ({ amount }) => money(amount, currency) },
+    { id: 'amount', header: 'Amount', numeric: true, cell: ({ amount }) => formatMoney(amount, currency) },
     {
       id: 'frames',
       header: 'Source',
@@ -237,7 +249,7 @@ function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
             type="button"
             className="small"
             aria-label={`Usage frames for line ${number}`}
-            onClick={() => go({ line: number })}
+            onClick={() => pushSearch({ line: number })}
           >
             Usage frames
           </button>
@@ -247,7 +259,7 @@ function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
   return (
     <Panel title="Line items">
       {lines.length === 0 ? (
-        <Empty>No billable usage.</Empty>
+        <EmptyState>No billable usage.</EmptyState>
       ) : (
         <DataTable
           label="Line items"
@@ -260,31 +272,38 @@ function Lines({ invoice: { lines, currency, kind } }: { invoice: Invoice }) {
   );
 }
 
-function Shares({ invoice }: { invoice: Invoice }) {
+function CostBreakdown({ invoice }: { invoice: Invoice }) {
   const {
     search: { split = 'project' },
-    amend,
-  } = useAddress();
+    replaceSearch,
+  } = useBillingSearch();
   const rows = useMemo(() => sharesBy(invoice, split), [invoice, split]);
   const columns: Column<LabelShare>[] = [
-    { id: 'value', header: heading(split), cell: ({ value }) => <Key name={value} /> },
+    { id: 'value', header: capitalise(split), cell: ({ value }) => <OptionalName name={value} /> },
     { id: 'tenants', header: 'Tenants', cell: ({ tenants }) => tenants.join(', ') },
-    { id: 'amount', header: 'Amount', numeric: true, cell: ({ amount }) => money(amount, invoice.currency) },
+    {
+      id: 'amount',
+      header: 'Amount',
+      numeric: true,
+      cell: ({ amount }) => formatMoney(amount, invoice.currency),
+    },
     {
       id: 'share',
       header: '% of total',
       width: '12rem',
-      cell: ({ amount }) => <Share perCent={perCent(exact(amount), exact(invoice.total))} />,
+      cell: ({ amount }) => (
+        <PercentBar percentage={percentage(parseDecimal(amount), parseDecimal(invoice.total))} />
+      ),
     },
   ];
   return (
     <Panel title={`Cost by ${split}`}>
       <div className="fields">
-        <NameChoice
+        <NameSelect
           label="Group by"
           names={labelKeys(invoice)}
           value={split}
-          onChange={(to) => amend({ split: to })}
+          onChange={(to) => replaceSearch({ split: to })}
         />
       </div>
       <DataTable label="Cost breakdown" columns={columns} rows={rows} rowKey={({ value }) => `=${value}`} />

@@ -2,24 +2,24 @@ import { Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { ListPanel } from '../../access/list-panel';
 import { usePages } from '../../api/pages';
-import { useMay } from '../../api/permissions';
+import { useHasPermission } from '../../api/permissions';
 import { type Invoice, Invoice_Kind } from '../../gen/meridian/v1/invoice_pb';
 import type { Metering, Organisation } from '../../gen/meridian/v1/terms_pb';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Panel } from '../../ui/page';
 import { Time } from '../../ui/time';
 import { BillingFrame } from '../billing-frame';
-import { exact, money } from '../decimal';
-import { Metered } from '../metered';
+import { formatMoney, parseDecimal } from '../decimal';
+import { RequireMetering } from '../metered';
 import { monthOf } from '../months';
-import { MonthFilter, Opens, OrganisationFilter } from '../parts';
-import { BILLING, fresh, GROWING, useOrganisations } from '../reads';
-import { useAddress } from '../use-address';
+import { DialogButton, MonthFilter, OrganisationFilter } from '../parts';
+import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from '../reads';
+import { useBillingSearch } from '../use-address';
 import { NumberLink } from './number-link';
 import { SealDialog } from './seal-dialog';
 
 const key = ({ number }: Invoice) => number;
-const texts = ({ number, organisation, displayName, month, corrects }: Invoice) => [
+const searchTexts = ({ number, organisation, displayName, month, corrects }: Invoice) => [
   number,
   organisation,
   displayName,
@@ -27,57 +27,61 @@ const texts = ({ number, organisation, displayName, month, corrects }: Invoice) 
   corrects,
 ];
 
-/** What is sealed, and whose month is still a draft. */
+/** Lists sealed invoices and outstanding drafts. */
 export function InvoicesPage() {
-  const bills = useMay('manage-billing');
-  const isRated = useOrganisations().rows.some(({ rateCard }) => rateCard !== '');
+  const canManageBilling = useHasPermission('manage-billing');
+  const hasRateCard = useOrganisations().rows.some(({ rateCard }) => rateCard !== '');
   return (
     <BillingFrame
-      needs="owns"
-      beside={
-        bills &&
-        isRated && (
-          <Opens dialog="seal" isPrimary>
+      needs="ownsOrganisation"
+      headerExtra={
+        canManageBilling &&
+        hasRateCard && (
+          <DialogButton dialog="seal" isPrimary>
             Seal…
-          </Opens>
+          </DialogButton>
         )
       }
     >
-      <Metered>{(metering) => <Invoices metering={metering} bills={bills} />}</Metered>
+      <RequireMetering>
+        {(metering) => <Invoices metering={metering} canManageBilling={canManageBilling} />}
+      </RequireMetering>
     </BillingFrame>
   );
 }
 
-function Invoices({ metering, bills }: { metering: Metering; bills: boolean }) {
-  const { search, amend, close } = useAddress();
+function Invoices({ metering, canManageBilling }: { metering: Metering; canManageBilling: boolean }) {
+  const { search, replaceSearch, close } = useBillingSearch();
   const { organisation = '', month = '', q, sort } = search;
-  const invoices = fresh(
+  const invoices = withoutPlaceholder(
     usePages(
       BILLING.listInvoices,
       (pageToken) => ({ organisation, month, pageToken }),
       ({ invoices: rows, nextPageToken }) => ({ rows, next: nextPageToken }),
-      { ...GROWING, all: true },
+      { ...USAGE_QUERY_OPTIONS, all: true },
     ),
   );
   return (
     <>
       <div className="fields">
-        <MonthFilter metering={metering} none="all" />
+        <MonthFilter metering={metering} emptyText="all" />
         <OrganisationFilter />
       </div>
       <ListPanel
         title="Invoices and credit notes"
-        thing="document"
+        itemName="document"
         pages={invoices}
         columns={COLUMNS}
         rowKey={key}
-        texts={texts}
+        searchTexts={searchTexts}
         search={{ q, sort }}
-        onSearch={amend}
-        none="No sealed invoices."
+        onSearch={replaceSearch}
+        emptyText="No sealed invoices."
       />
       {!invoices.isLoading && <Drafts sealed={invoices.rows} />}
-      {bills && search.do === 'seal' && <SealDialog metering={metering} proposed={search} onClose={close} />}
+      {canManageBilling && search.do === 'seal' && (
+        <SealDialog metering={metering} initial={search} onClose={close} />
+      )}
     </>
   );
 }
@@ -103,8 +107,8 @@ const COLUMNS: Column<Invoice>[] = [
     id: 'total',
     header: 'Total',
     numeric: true,
-    sortBy: ({ total }) => exact(total),
-    cell: ({ total, currency }) => money(total, currency),
+    sortBy: ({ total }) => parseDecimal(total),
+    cell: ({ total, currency }) => formatMoney(total, currency),
   },
   {
     id: 'sealed',
@@ -115,19 +119,21 @@ const COLUMNS: Column<Invoice>[] = [
 ];
 
 function Drafts({ sealed }: { sealed: readonly Invoice[] }) {
-  const { organisation, month } = useAddress().search;
+  const { organisation, month } = useBillingSearch().search;
   const { rows: all } = useOrganisations();
-  const shown = month ?? monthOf(Date.now());
+  const shownMonth = month ?? monthOf(Date.now());
   const rows = useMemo(() => {
-    const billed = new Set(sealed.filter((one) => one.month === shown).map((one) => one.organisationId));
+    const billed = new Set(
+      sealed.filter((entry) => entry.month === shownMonth).map((entry) => entry.organisationId),
+    );
     return all.filter(
       ({ id, name, rateCard, createdAtMs }) =>
         rateCard !== '' &&
         !billed.has(id) &&
         name === (organisation ?? name) &&
-        monthOf(createdAtMs) <= shown,
+        monthOf(createdAtMs) <= shownMonth,
     );
-  }, [all, sealed, shown, organisation]);
+  }, [all, sealed, shownMonth, organisation]);
   const columns = useMemo<Column<Organisation>[]>(
     () => [
       {
@@ -145,7 +151,7 @@ function Drafts({ sealed }: { sealed: readonly Invoice[] }) {
   );
   if (rows.length === 0) return null;
   return (
-    <Panel title={`Draft invoices for ${shown}`}>
+    <Panel title={`Draft invoices for ${shownMonth}`}>
       <DataTable label="Draft invoices" columns={columns} rows={rows} rowKey={({ name }) => name} />
     </Panel>
   );

@@ -1,6 +1,6 @@
 import { Link } from '@tanstack/react-router';
 
-/** Leads to an invoice or a credit note. */
+/** A link to an invoice or a credit note. */
 export function NumberLink({ number }: { number: string }) {
   return (
     <Link to="/billing/invoices/$number" params={{ number }}>

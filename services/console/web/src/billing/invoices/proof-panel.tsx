@@ -1,27 +1,27 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import type { CheckInvoiceResponse } from '../../gen/meridian/v1/billing_pb';
 import type { Invoice } from '../../gen/meridian/v1/invoice_pb';
-import { counted } from '../../text/human';
+import { pluralise } from '../../text/human';
 import { CommandLine } from '../../ui/command-line';
 import { Panel } from '../../ui/page';
-import { State } from '../../ui/state';
-import { TroubleNote } from '../../ui/trouble-note';
-import { BILLING, REPLAYED } from '../reads';
+import { StatusBadge } from '../../ui/state';
+import { ErrorAlert } from '../../ui/trouble-note';
+import { BILLING, REPLAY_OPTIONS } from '../reads';
 
-/** Has the node compute a sealed invoice again. */
-export function ProofPanel({ invoice: { number, digest } }: { invoice: Invoice }) {
-  const replay = useAct(BILLING.checkInvoice, REPLAYED);
-  const [found, setFound] = useState<CheckInvoiceResponse>();
+/** Verifies a sealed invoice by having the node recompute it. */
+export function VerificationPanel({ invoice: { number, digest } }: { invoice: Invoice }) {
+  const replay = useRpcMutation(BILLING.checkInvoice, REPLAY_OPTIONS);
+  const [results, setResult] = useState<CheckInvoiceResponse>();
   const run = () => {
     if (replay.isBusy) return;
-    setFound(undefined);
-    replay.run({ invoice: { number } }, setFound);
+    setResult(undefined);
+    replay.run({ invoice: { number } }, setResult);
   };
   return (
     <Panel
       title="Verification"
-      beside={
+      headerExtra={
         <button type="button" onClick={run}>
           {replay.isBusy ? 'Replaying…' : 'Replay'}
         </button>
@@ -30,9 +30,9 @@ export function ProofPanel({ invoice: { number, digest } }: { invoice: Invoice }
       <p>
         Invoice digest: <code>{digest}</code>
       </p>
-      <TroubleNote trouble={replay.trouble} />
-      <div role="status">{found && <Found found={found} />}</div>
-      <p className="fine">
+      <ErrorAlert apiError={replay.apiError} />
+      <div role="status">{results && <ReplayResult result={results} />}</div>
+      <p className="muted">
         Replay makes this node recompute the invoice from the first usage frame. To verify the invoice
         independently, run this command with read access to system/usage:
       </p>
@@ -41,23 +41,23 @@ export function ProofPanel({ invoice: { number, digest } }: { invoice: Invoice }
   );
 }
 
-function Found({
-  found: { frames, differences, sealedDigest, replayedDigest },
+function ReplayResult({
+  result: { frames, differences, sealedDigest, replayedDigest },
 }: {
-  found: CheckInvoiceResponse;
+  result: CheckInvoiceResponse;
 }) {
   if (differences.length === 0 && sealedDigest === replayedDigest)
     return (
-      <State tone="good">
-        Verified: the invoice recomputed from {counted(frames, 'frame')} is byte-identical.
-      </State>
+      <StatusBadge tone="good">
+        Verified: the invoice recomputed from {pluralise(frames, 'frame')} is byte-identical.
+      </StatusBadge>
     );
   return (
     <>
-      <State tone="bad">
-        Mismatch: the invoice recomputed from {counted(frames, 'frame')} has the digest{' '}
+      <StatusBadge tone="bad">
+        Mismatch: the invoice recomputed from {pluralise(frames, 'frame')} has the digest{' '}
         <code>{replayedDigest}</code>.
-      </State>
+      </StatusBadge>
       <ul>
         {differences.map((line) => (
           <li key={line}>{line}</li>

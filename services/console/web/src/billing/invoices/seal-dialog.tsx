@@ -1,35 +1,35 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import type { SealInvoicesResponse } from '../../gen/meridian/v1/billing_pb';
 import type { Metering } from '../../gen/meridian/v1/terms_pb';
-import { counted } from '../../text/human';
+import { pluralise } from '../../text/human';
 import { ActionDialog } from '../../ui/action-dialog';
 import { Dialog } from '../../ui/dialog';
-import { money } from '../decimal';
+import { formatMoney } from '../decimal';
 import { monthsSince } from '../months';
-import { Check, LeftOut, NameChoice } from '../parts';
-import { BILLING, REPLAYED, useOrganisations } from '../reads';
+import { Checkbox, ExclusionList, NameSelect } from '../parts';
+import { BILLING, REPLAY_OPTIONS, useOrganisations } from '../reads';
 import { NumberLink } from './number-link';
 
 interface SealDialogProps {
   metering: Metering;
-  /** What it begins with. Absent: all, and the last month. */
-  proposed: { organisation?: string | undefined; month?: string | undefined };
+  /** The preselected values. The defaults are all organisations and the previous month. */
+  initial: { organisation?: string | undefined; month?: string | undefined };
   onClose: () => void;
 }
 
-/** Gives drafts their numbers, and says who got none. */
-export function SealDialog({ metering, proposed, onClose }: SealDialogProps) {
-  const seal = useAct(BILLING.sealInvoices, REPLAYED);
+/** Seals drafts into numbered invoices, and reports the organisations that were skipped. */
+export function SealDialog({ metering, initial, onClose }: SealDialogProps) {
+  const seal = useRpcMutation(BILLING.sealInvoices, REPLAY_OPTIONS);
   const rated = useOrganisations()
     .rows.filter(({ rateCard }) => rateCard !== '')
     .map(({ name }) => name);
   const months = monthsSince(metering.sinceMs, Date.now());
-  const [organisation, setOrganisation] = useState(proposed.organisation);
-  const [month = '', setMonth] = useState(proposed.month ?? months[1] ?? months[0]);
+  const [organisation, setOrganisation] = useState(initial.organisation);
+  const [month = '', setMonth] = useState(initial.month ?? months[1] ?? months[0]);
   const [early, setEarly] = useState(false);
   const [done, setDone] = useState<SealInvoicesResponse>();
-  if (done !== undefined) return <Sealed done={done} onClose={onClose} />;
+  if (done !== undefined) return <SealResultDialog done={done} onClose={onClose} />;
   return (
     <ActionDialog
       title="Seal invoices"
@@ -43,7 +43,7 @@ export function SealDialog({ metering, proposed, onClose }: SealDialogProps) {
         ...(early ? ['--early'] : []),
       ]}
       confirm={month}
-      act={seal}
+      mutation={seal}
       onRun={() => seal.run({ month, organisation: organisation ?? '', early }, setDone)}
       onClose={onClose}
     >
@@ -52,24 +52,24 @@ export function SealDialog({ metering, proposed, onClose }: SealDialogProps) {
         its month cannot change. To correct a sealed invoice, issue a credit note.
       </p>
       <div className="fields">
-        <NameChoice
+        <NameSelect
           label="Organisation"
-          none="all with a rate card"
+          emptyText="all with a rate card"
           names={rated}
           value={organisation}
           onChange={setOrganisation}
         />
-        <NameChoice label="Month" names={months} value={month} onChange={setMonth} />
+        <NameSelect label="Month" names={months} value={month} onChange={setMonth} />
       </div>
-      <Check isOn={early} onChange={setEarly}>
+      <Checkbox isOn={early} onChange={setEarly}>
         Seal early, even if some usage windows of the month are still open. The remaining usage goes on the
         next invoice.
-      </Check>
+      </Checkbox>
     </ActionDialog>
   );
 }
 
-function Sealed({
+function SealResultDialog({
   done: { sealed, sealedBefore, leftOut },
   onClose,
 }: {
@@ -77,19 +77,19 @@ function Sealed({
   onClose: () => void;
 }) {
   return (
-    <Dialog title={`${counted(sealed.length, 'invoice')} sealed`} onClose={onClose}>
+    <Dialog title={`${pluralise(sealed.length, 'invoice')} sealed`} onClose={onClose}>
       <div className="stack">
         {sealed.length > 0 && (
           <ul>
             {sealed.map(({ number, organisation, total, currency }) => (
               <li key={number}>
-                <NumberLink number={number} /> for {organisation}: {money(total, currency)}
+                <NumberLink number={number} /> for {organisation}: {formatMoney(total, currency)}
               </li>
             ))}
           </ul>
         )}
         {sealedBefore.length > 0 && <p>Already sealed: {sealedBefore.join(', ')}.</p>}
-        <LeftOut lines={leftOut} />
+        <ExclusionList lines={leftOut} />
         <footer className="dialog-foot">
           <button type="button" onClick={onClose}>
             Done

@@ -13,7 +13,7 @@ const INVOICE = create(InvoiceSchema, {
   ],
 });
 
-test("however an invoice is split it sums to its total, with what is no tenant's", () => {
+test('shares sum to the total, including costs of no tenant', () => {
   expect(labelKeys(INVOICE)).toEqual(['project', 'team']);
   expect(sharesBy(INVOICE, 'team')).toEqual([
     { value: '', tenants: ['till'], amount: '49.70' },

@@ -1,10 +1,10 @@
-// An invoice, split by a label of its tenants. Pure.
+// Splits an invoice's total by a tenant label.
 
 import type { Invoice } from '../../gen/meridian/v1/invoice_pb';
-import { exact, placesOf, written } from '../decimal';
+import { decimalPlaces, formatDecimal, parseDecimal } from '../decimal';
 
 export interface LabelShare {
-  /** Empty: of tenants without the label, or of no tenant. */
+  /** The label's value. Empty for tenants without the label and for costs of no tenant. */
   value: string;
   tenants: string[];
   amount: string;
@@ -14,7 +14,7 @@ export function labelKeys({ tenants }: Invoice): string[] {
   return [...new Set(['project', ...tenants.flatMap(({ labels }) => Object.keys(labels)).sort()])];
 }
 
-/** The dearest first. They sum to the total. */
+/** Returns the shares, largest first. They sum to the invoice total. */
 export function sharesBy({ tenants, total }: Invoice, key: string): LabelShare[] {
   const shares = new Map<string, { tenants: string[]; size: bigint }>();
   const add = (value: string, size: bigint, ...names: string[]) => {
@@ -24,14 +24,14 @@ export function sharesBy({ tenants, total }: Invoice, key: string): LabelShare[]
     shares.set(value, share);
   };
   for (const { name, labels, amount } of tenants)
-    add((Object.hasOwn(labels, key) && labels[key]) || '', exact(amount), name);
-  const rest = tenants.reduce((left, { amount }) => left - exact(amount), exact(total));
+    add((Object.hasOwn(labels, key) && labels[key]) || '', parseDecimal(amount), name);
+  const rest = tenants.reduce((left, { amount }) => left - parseDecimal(amount), parseDecimal(total));
   if (rest !== 0n) add('', rest);
   return [...shares]
     .sort(([, a], [, b]) => Number(b.size > a.size) - Number(b.size < a.size))
     .map(([value, share]) => ({
       value,
       tenants: share.tenants,
-      amount: written(share.size, placesOf(total)),
+      amount: formatDecimal(share.size, decimalPlaces(total)),
     }));
 }

@@ -1,24 +1,24 @@
-// Events as a table for spreadsheets. They run what looks like a formula, so nothing does.
+// Exports events as CSV, escaping anything that a spreadsheet would run as a formula.
 
 import { base64Encode } from '@bufbuild/protobuf/wire';
-import { utc } from '../../text/moments';
+import { formatUtc } from '../../text/moments';
 import type { Item } from './item';
-import { textOf } from './text';
+import { decodeUtf8 } from './text';
 
-const HEAD = ['time', 'timestamp', 'origin', 'partition', 'offset', 'key', 'value', 'headers', 'base64'];
+const HEADER = ['time', 'timestamp', 'origin', 'partition', 'offset', 'key', 'value', 'headers', 'base64'];
 
 /**
- * What a cell or a part of one begins with where a spreadsheet reads a formula. A part, too: where a country writes semicolons or tabs
- * between cells, a value may be read as several.
+ * Matches the start of a formula. It also matches after semicolons, tabs and line breaks, because some
+ * locales split cells there.
  */
 const FORMULA = /(^|[;\t\r\n])([ "']*[=+\-@＝＋－＠])/g;
 
-/** No formula, whatever its sign. */
+/** A signed number is not a formula. */
 const NUMBER = /^[+-]?\d+([.,]\d+)?(e[+-]?\d+)?$/i;
 
-/** With a mark by which Excel knows that it is UTF-8. */
-export function csv(items: readonly Item[]): string {
-  return `\ufeff${[HEAD, ...items.map(cells)].map(line).join('')}`;
+/** The output starts with a byte order mark, so that Excel detects UTF-8. */
+export function toCsv(items: readonly Item[]): string {
+  return `\ufeff${[HEADER, ...items.map(cells)].map(line).join('')}`;
 }
 
 function cells(item: Item): string[] {
@@ -31,25 +31,25 @@ function cells(item: Item): string[] {
   const binary = [
     isBinary(key) && 'key',
     isBinary(value) && 'value',
-    headers.some((one) => isBinary(one.value)) && 'headers',
+    headers.some((entry) => isBinary(entry.value)) && 'headers',
   ];
-  const time = [utc(timestampMs, true), String(timestampMs)];
+  const time = [formatUtc(timestampMs, true), String(timestampMs)];
   return [...time, ...place, String(offset), cell(key), cell(value), named, binary.filter(Boolean).join(' ')];
 }
 
 function isBinary(bytes: Uint8Array | undefined): boolean {
-  return bytes !== undefined && textOf(bytes) === undefined;
+  return bytes !== undefined && decodeUtf8(bytes) === undefined;
 }
 
 function cell(bytes: Uint8Array | undefined): string {
-  return bytes === undefined ? '' : (textOf(bytes) ?? base64Encode(bytes));
+  return bytes === undefined ? '' : (decodeUtf8(bytes) ?? base64Encode(bytes));
 }
 
-function line(texts: readonly string[]): string {
-  return `${texts.map((text) => `"${harmless(text).replaceAll('"', '""')}"`).join(',')}\r\n`;
+function line(searchTexts: readonly string[]): string {
+  return `${searchTexts.map((text) => `"${escapeFormula(text).replaceAll('"', '""')}"`).join(',')}\r\n`;
 }
 
-/** With an apostrophe before what would be a formula. */
-export function harmless(text: string): string {
+/** Inserts an apostrophe before anything that looks like a formula. */
+export function escapeFormula(text: string): string {
   return NUMBER.test(text) ? text : text.replace(FORMULA, "$1'$2");
 }

@@ -1,36 +1,36 @@
-import { count } from '../../text/human';
+import { formatCount } from '../../text/human';
 import { CopyButton } from '../../ui/copy-button';
 import { Dialog } from '../../ui/dialog';
-import { Facts } from '../../ui/facts';
+import { DescriptionList } from '../../ui/facts';
 import { Time } from '../../ui/time';
 import type { Origins } from '../origins';
 import type { EventItem } from './item';
-import type { Source } from './reading';
-import { row } from './row';
-import { hex, plain, textOf } from './text';
+import type { StreamRef } from './reading';
+import { toJsonLine } from './row';
+import { decodeUtf8, escapeInvisible, hex } from './text';
 import { ValueView } from './value-view';
 
 interface EventDialogProps {
-  source: Source;
+  source: StreamRef;
   item: EventItem;
   origins: Origins;
   onClose: () => void;
 }
 
-/** One event, with all that it has. */
+/** Shows an event's metadata, key, headers and value. */
 export function EventDialog({ source, item, origins, onClose }: EventDialogProps) {
   const { event, partition, hlc } = item;
   const fileName = `${source.stream}-${partition}-${item.region}-${event.offset}`;
   return (
-    <Dialog title={`Event ${count(event.offset)}`} onClose={onClose} wide>
+    <Dialog title={`Event ${formatCount(event.offset)}`} onClose={onClose} wide>
       <div className="stack">
-        <Facts
+        <DescriptionList
           rows={[
-            ['Event time', <Time key="time" at={event.timestampMs} precise both />],
-            ['Stored at', <Time key="stored" at={hlc >> 16n} precise both />],
+            ['Event time', <Time key="time" at={event.timestampMs} precise showUtc />],
+            ['Stored at', <Time key="stored" at={hlc >> 16n} precise showUtc />],
             ['Origin', origins.writer(item)],
             ['Partition', partition],
-            ['Offset', count(event.offset)],
+            ['Offset', formatCount(event.offset)],
           ]}
         />
         <ValueView label="Key" value={event.key} fileName={`${fileName}-key`} />
@@ -43,11 +43,11 @@ export function EventDialog({ source, item, origins, onClose }: EventDialogProps
               </tr>
             </thead>
             <tbody>
-              {event.headers.map((header, at) => (
-                // biome-ignore lint/suspicious/noArrayIndexKey: they never change, and a name may come twice
-                <tr key={at}>
+              {event.headers.map((header, index) => (
+                // biome-ignore lint/suspicious/noArrayIndexKey: headers never change, and names can repeat
+                <tr key={index}>
                   <td>
-                    <bdi dir="ltr">{plain(header.key)}</bdi>
+                    <bdi dir="ltr">{escapeInvisible(header.key)}</bdi>
                   </td>
                   <td>
                     <HeaderValue value={header.value} />
@@ -59,7 +59,7 @@ export function EventDialog({ source, item, origins, onClose }: EventDialogProps
         )}
         <ValueView label="Value" value={event.value} fileName={fileName} />
         <div className="row">
-          <CopyButton text={() => row(item)} label="Copy event as JSON" />
+          <CopyButton text={() => toJsonLine(item)} label="Copy event as JSON" />
         </div>
       </div>
     </Dialog>
@@ -67,7 +67,7 @@ export function EventDialog({ source, item, origins, onClose }: EventDialogProps
 }
 
 function HeaderValue({ value }: { value: Uint8Array | undefined }) {
-  if (value === undefined) return <span className="fine">none</span>;
-  const text = textOf(value);
-  return text === undefined ? <code>{hex(value)}</code> : <bdi dir="ltr">{plain(text)}</bdi>;
+  if (value === undefined) return <span className="muted">none</span>;
+  const text = decodeUtf8(value);
+  return text === undefined ? <code>{hex(value)}</code> : <bdi dir="ltr">{escapeInvisible(text)}</bdi>;
 }

@@ -3,40 +3,40 @@ import { getRouteApi } from '@tanstack/react-router';
 import { type UIEvent, useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from 'react';
 import { useClient } from '../../api/backend';
 import { SESSION_KEY, useSession } from '../../api/session';
-import { explain, needsLogin } from '../../api/trouble';
+import { needsLogin, toApiError } from '../../api/trouble';
 import { EventService } from '../../gen/meridian/v1/events_pb';
-import { count, counted, eventRate, span } from '../../text/human';
+import { formatCount, formatDuration, formatEventRate, pluralise } from '../../text/human';
 import { CommandLine } from '../../ui/command-line';
 import { CopyButton } from '../../ui/copy-button';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Field } from '../../ui/field';
-import { Empty, Panel } from '../../ui/page';
-import { State } from '../../ui/state';
+import { EmptyState, Panel } from '../../ui/page';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import { TroubleNote } from '../../ui/trouble-note';
+import { ErrorAlert } from '../../ui/trouble-note';
 import { useNow } from '../../ui/use-now';
-import { useTyping } from '../../ui/use-typing';
+import { useDebouncedInput } from '../../ui/use-typing';
 import { type Origins, useOrigins } from '../origins';
 import type { EventsSearch } from '../search';
 import { StreamFrame } from '../stream-frame';
-import { useTenantWords } from '../tenants';
-import { csv } from './csv';
+import { useTenantArgs } from '../tenants';
+import { toCsv } from './csv';
 import { EventDialog } from './event-dialog';
 import type { Filter } from './filter';
 import { cursorText, latestFrom, parseFrom } from './from';
 import { FromField, START } from './from-field';
 import type { EventItem, Item } from './item';
-import { Reading, type Source } from './reading';
-import { rows } from './row';
-import { save } from './save';
-import { type Shown, Tail } from './tail';
+import { type StreamRef, Subscription } from './reading';
+import { toJsonLines } from './row';
+import { downloadFile } from './save';
+import { type Snapshot, Tail } from './tail';
 import { preview } from './text';
 
 const route = getRouteApi('/streams/$tenant/$stream/events');
-/** What is older than this is no longer live. */
-const LIVE_MS = 3000;
+/** Beyond this lag, the status changes from "live" to "catching up". */
+const MAX_LIVE_LAG_MS = 3000;
 
-/** The events of all regions, as they come. */
+/** Shows a live tail of the events from all regions. */
 export function EventsPage() {
   const source = route.useParams();
   const { do: action, from = 'end' } = route.useSearch();
@@ -53,13 +53,13 @@ export function EventsPage() {
         origins === undefined ? (
           <p role="status">Loading…</p>
         ) : (
-          // Another place is another reading.
+          // A new start position needs a new subscription, so remount the panel.
           <EventsPanel
             key={JSON.stringify([source, from, again])}
             source={source}
             from={from}
             origins={origins}
-            onAgain={() => setAgain(again + 1)}
+            onRestart={() => setAgain(again + 1)}
           />
         )
       }
@@ -68,27 +68,27 @@ export function EventsPage() {
 }
 
 interface EventsPanelProps {
-  source: Source;
+  source: StreamRef;
   from: string;
   origins: Origins;
-  onAgain: () => void;
+  onRestart: () => void;
 }
 
-function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProps) {
+function EventsPanel({ source, from: selected, origins, onRestart }: EventsPanelProps) {
   const { key, text, latest: isLatest = false } = route.useSearch();
-  const from = isLatest ? latestFrom(chosen) : chosen;
+  const from = isLatest ? latestFrom(selected) : selected;
   const navigate = route.useNavigate();
   const filter = useMemo<Filter>(() => ({ key, text }), [key, text]);
-  const { tail, shown } = useTail(source, from, isLatest, filter, origins);
-  const ofTenant = useTenantWords(source.tenant);
+  const { tail, snapshot: visible } = useTail(source, from, isLatest, filter, origins);
+  const tenantArgs = useTenantArgs(source.tenant);
   const [opened, setOpened] = useState<EventItem>();
   const change = (to: EventsSearch) =>
     void navigate({ search: (before) => ({ ...before, ...to }), replace: true });
-  const { phase, items } = shown;
+  const { phase, items } = visible;
   return (
     <Panel
       title="Events from all regions, in order of arrival"
-      beside={
+      headerExtra={
         <span className="row">
           {phase === 'reading' ? (
             <button type="button" onClick={() => tail.pause()}>
@@ -99,7 +99,7 @@ function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProp
               Resume
             </button>
           )}
-          <button type="button" onClick={onAgain}>
+          <button type="button" onClick={onRestart}>
             Restart
           </button>
         </span>
@@ -109,7 +109,7 @@ function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProp
         <FromField
           key={String(isLatest)}
           from={from}
-          {...(isLatest && { places: [START], hasTime: false })}
+          {...(isLatest && { presets: [START], hasTime: false })}
           onChange={(to) => change({ from: to === 'end' ? undefined : to })}
         />
         <FilterField
@@ -134,21 +134,23 @@ function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProp
         Latest by key
       </label>
       {isLatest && (
-        <p className="fine">
+        <p className="muted">
           Shows the latest event for each key that is not deleted, plus all events without a key. New events
           follow as they are published, so a key can appear again. An event without a value (a tombstone)
           deletes its key.
         </p>
       )}
       <div className="row">
-        <Said shown={shown} />
-        <Taking source={source} shown={shown} />
+        <TailStatus snapshot={visible} />
+        <ExportButtons source={source} snapshot={visible} />
       </div>
-      {shown.error !== undefined && <TroubleNote trouble={explain(shown.error)} />}
+      {visible.error !== undefined && <ErrorAlert apiError={toApiError(visible.error)} />}
       {items.length > 0 ? (
         <Items key={String(isLatest)} items={items} origins={origins} onOpen={setOpened} />
       ) : (
-        <Empty>{phase === 'reading' ? <Waiting shown={shown} from={from} /> : 'No events received.'}</Empty>
+        <EmptyState>
+          {phase === 'reading' ? <WaitingMessage snapshot={visible} from={from} /> : 'No events received.'}
+        </EmptyState>
       )}
       <CommandLine
         words={[
@@ -158,7 +160,7 @@ function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProp
           from,
           ...(isLatest ? ['--latest-by-key'] : []),
           '--with-metadata',
-          ...ofTenant,
+          ...tenantArgs,
         ]}
       />
       {opened !== undefined && (
@@ -169,7 +171,7 @@ function EventsPanel({ source, from: chosen, origins, onAgain }: EventsPanelProp
 }
 
 function useTail(
-  { tenant, stream }: Source,
+  { tenant, stream }: StreamRef,
   from: string,
   isLatest: boolean,
   filter: Filter,
@@ -181,30 +183,30 @@ function useTail(
   useEffect(() => {
     names.current = origins;
   }, [origins]);
-  // Another reading in the same panel: who ticks the box keeps the focus.
+  // Replace the subscription without remounting, so that the checkbox keeps the focus.
   const tail = useMemo(() => {
-    // An address that makes no sense is read from the end.
+    // An invalid position in the URL falls back to the end.
     const place = parseFrom(from, Date.now()) ?? { at: 'end' };
-    const reading = new Reading(client, { tenant, stream }, place, isLatest);
-    return new Tail(reading, (region) => names.current.nameOf(region));
+    const subscription = new Subscription(client, { tenant, stream }, place, isLatest);
+    return new Tail(subscription, (region) => names.current.nameOf(region));
   }, [client, tenant, stream, from, isLatest]);
   useEffect(() => {
     tail.run();
     return () => tail.pause();
   }, [tail]);
   useEffect(() => tail.filter(filter), [tail, filter]);
-  const shown = useSyncExternalStore(tail.subscribe, tail.shown);
-  const { mayAsk } = useSession();
-  const wasOut = useRef(false);
+  const visible = useSyncExternalStore(tail.subscribe, tail.snapshot);
+  const { isAuthenticated } = useSession();
+  const wasLoggedOut = useRef(false);
   useEffect(() => {
-    if (mayAsk && wasOut.current && tail.shown().phase === 'ended') tail.run();
-    wasOut.current = !mayAsk;
-  }, [mayAsk, tail]);
-  const isLoggedOut = needsLogin(shown.error);
+    if (isAuthenticated && wasLoggedOut.current && tail.snapshot().phase === 'ended') tail.run();
+    wasLoggedOut.current = !isAuthenticated;
+  }, [isAuthenticated, tail]);
+  const isLoggedOut = needsLogin(visible.error);
   useEffect(() => {
     if (isLoggedOut) void cache.invalidateQueries({ queryKey: SESSION_KEY });
   }, [isLoggedOut, cache]);
-  return { tail, shown };
+  return { tail, snapshot: visible };
 }
 
 interface FilterFieldProps {
@@ -214,9 +216,9 @@ interface FilterFieldProps {
   onChange: (value: string | undefined) => void;
 }
 
-/** Leaves out events, as somebody types. */
+/** A debounced input that filters the events. */
 function FilterField({ label, hint, value, onChange }: FilterFieldProps) {
-  const [typed, setTyped] = useTyping(value, (to) => onChange(to === '' ? undefined : to));
+  const [inputText, setInputText] = useDebouncedInput(value, (to) => onChange(to === '' ? undefined : to));
   return (
     <Field label={label}>
       {(control) => (
@@ -227,43 +229,43 @@ function FilterField({ label, hint, value, onChange }: FilterFieldProps) {
           placeholder={hint}
           autoComplete="off"
           spellCheck={false}
-          value={typed}
-          onChange={(event) => setTyped(event.target.value)}
+          value={inputText}
+          onChange={(event) => setInputText(event.target.value)}
         />
       )}
     </Field>
   );
 }
 
-/** How far the reading is, and what is not in the list. */
-function Said({ shown }: { shown: Shown }) {
-  const { phase, isCaughtUp, read, unmatched, dropped, rate, lastMs } = shown;
+/** Shows the subscription's status and the counts of read, filtered and evicted events. */
+function TailStatus({ snapshot: visible }: { snapshot: Snapshot }) {
+  const { phase, isCaughtUp, read, unmatched, dropped, rate, lastMs } = visible;
   const now = useNow(1000);
   const late = lastMs === undefined ? 0 : now - Number(lastMs);
-  const isLate = phase === 'reading' && !isCaughtUp && late > LIVE_MS;
+  const isLate = phase === 'reading' && !isCaughtUp && late > MAX_LIVE_LAG_MS;
   return (
     <div className="row">
       {phase === 'reading' ? (
-        shown.error !== undefined ? (
-          <State tone="busy">reconnecting</State>
+        visible.error !== undefined ? (
+          <StatusBadge tone="busy">reconnecting</StatusBadge>
         ) : isLate ? (
-          <State tone="busy">catching up: {span(late)} behind</State>
+          <StatusBadge tone="busy">catching up: {formatDuration(late)} behind</StatusBadge>
         ) : (
-          <State tone="good">live</State>
+          <StatusBadge tone="good">live</StatusBadge>
         )
       ) : (
-        <State tone="quiet">{phase === 'paused' ? 'paused (position saved)' : 'stopped'}</State>
+        <StatusBadge tone="quiet">{phase === 'paused' ? 'paused (position saved)' : 'stopped'}</StatusBadge>
       )}
-      <span className="fine">
-        {counted(read, 'event')} read{rate > 0 && `, ${eventRate(rate)}`}
-        {unmatched > 0 && `; ${count(unmatched)} did not match`}
-        {dropped > 0 && `; ${count(dropped)} older events no longer shown`}
+      <span className="muted">
+        {pluralise(read, 'event')} read{rate > 0 && `, ${formatEventRate(rate)}`}
+        {unmatched > 0 && `; ${formatCount(unmatched)} did not match`}
+        {dropped > 0 && `; ${formatCount(dropped)} older events no longer shown`}
       </span>
     </div>
   );
 }
 
-function Waiting({ shown: { unmatched }, from }: { shown: Shown; from: string }) {
+function WaitingMessage({ snapshot: { unmatched }, from }: { snapshot: Snapshot; from: string }) {
   if (unmatched > 0) return 'No matching events yet.';
   return from === 'end'
     ? 'No new events since you opened this page. To see older events, change the From field.'
@@ -276,41 +278,41 @@ interface ItemsProps {
   onOpen: (item: EventItem) => void;
 }
 
-/** The newest first. Who scrolls down reads: the list stands still until it is at its top again. */
+/** Lists events, newest first. The list freezes while the user is scrolled away from the top. */
 function Items({ items, origins, onOpen }: ItemsProps) {
   const frame = useRef<HTMLDivElement>(null);
-  const [still, setStill] = useState<readonly Item[]>();
-  const scrolled = (event: UIEvent) => {
+  const [frozenItems, setFrozenItems] = useState<readonly Item[]>();
+  const onScroll = (event: UIEvent) => {
     const isAtTop = event.target instanceof HTMLElement && event.target.scrollTop <= 0;
-    setStill((before) => (isAtTop ? undefined : (before ?? items)));
+    setFrozenItems((before) => (isAtTop ? undefined : (before ?? items)));
   };
   const toTop = useCallback(() => {
     frame.current?.querySelector('[aria-label="Events"]')?.scrollTo({ top: 0 });
-    setStill(undefined);
+    setFrozenItems(undefined);
   }, []);
-  const columns = useMemo(() => columnsOf(origins, onOpen), [origins, onOpen]);
-  const [first] = still ?? [];
+  const columns = useMemo(() => buildColumns(origins, onOpen), [origins, onOpen]);
+  const [first] = frozenItems ?? [];
   const newer = first === undefined ? 0 : items.indexOf(first);
   return (
-    <div ref={frame} className="stack tight" onScrollCapture={scrolled}>
-      {still !== undefined && newer !== 0 && (
+    <div ref={frame} className="stack tight" onScrollCapture={onScroll}>
+      {frozenItems !== undefined && newer !== 0 && (
         <button type="button" onClick={toTop}>
-          Show {newer < 0 ? 'newer events' : counted(newer, 'newer event')}
+          Show {newer < 0 ? 'newer events' : pluralise(newer, 'newer event')}
         </button>
       )}
       <DataTable
         label="Events"
         columns={columns}
-        rows={still ?? items}
+        rows={frozenItems ?? items}
         rowKey={({ number }) => String(number)}
-        // Of one height from the first on: it does not jump once there are many.
+        // Always virtualise, so that the layout does not jump when the list grows.
         total={items.length}
       />
     </div>
   );
 }
 
-function columnsOf(origins: Origins, onOpen: (item: EventItem) => void): Column<Item>[] {
+function buildColumns(origins: Origins, onOpen: (item: EventItem) => void): Column<Item>[] {
   return [
     {
       id: 'time',
@@ -319,7 +321,7 @@ function columnsOf(origins: Origins, onOpen: (item: EventItem) => void): Column<
       cell: (item) =>
         item.kind === 'event' && (
           <button type="button" className="link" onClick={() => onOpen(item)}>
-            <span className="unseen">Open event {String(item.event.offset)}, </span>
+            <span className="visually-hidden">Open event {String(item.event.offset)}, </span>
             <Time at={item.event.timestampMs} precise />
           </button>
         ),
@@ -337,9 +339,9 @@ function columnsOf(origins: Origins, onOpen: (item: EventItem) => void): Column<
         item.kind === 'event' ? (
           <Bytes bytes={item.event.value} />
         ) : (
-          <State tone="bad">
-            offsets {count(item.first)} to {count(item.next - 1n)} are lost: {item.reason}
-          </State>
+          <StatusBadge tone="bad">
+            offsets {formatCount(item.first)} to {formatCount(item.next - 1n)} are lost: {item.reason}
+          </StatusBadge>
         ),
     },
     { id: 'origin', header: 'Origin', width: '8rem', cell: (item) => origins.writer(item) },
@@ -355,33 +357,33 @@ function columnsOf(origins: Origins, onOpen: (item: EventItem) => void): Column<
       header: 'Offset',
       numeric: true,
       width: '7rem',
-      cell: (item) => count(item.kind === 'event' ? item.event.offset : item.first),
+      cell: (item) => formatCount(item.kind === 'event' ? item.event.offset : item.first),
     },
   ];
 }
 
 function Bytes({ bytes }: { bytes: Uint8Array | undefined }) {
-  return bytes === undefined ? <span className="fine">none</span> : <bdi dir="ltr">{preview(bytes)}</bdi>;
+  return bytes === undefined ? <span className="muted">none</span> : <bdi dir="ltr">{preview(bytes)}</bdi>;
 }
 
-/** Takes along what is in the list, the oldest first. */
-function Taking({ source, shown: { items, cursor } }: { source: Source; shown: Shown }) {
+/** Buttons that copy or download the listed events, oldest first. */
+function ExportButtons({ source, snapshot: { items, cursor } }: { source: StreamRef; snapshot: Snapshot }) {
   if (items.length === 0) return null;
   const inOrder = () => [...items].reverse();
   return (
     <div className="row to-end">
-      <CopyButton text={() => rows(inOrder())} label="Copy as JSON Lines" />
+      <CopyButton text={() => toJsonLines(inOrder())} label="Copy as JSON Lines" />
       <button
         type="button"
         className="small"
-        onClick={() => save(`${source.stream}.ndjson`, rows(inOrder()))}
+        onClick={() => downloadFile(`${source.stream}.ndjson`, toJsonLines(inOrder()))}
       >
         Download JSON Lines
       </button>
       <button
         type="button"
         className="small"
-        onClick={() => save(`${source.stream}.csv`, csv(inOrder()), 'text/csv')}
+        onClick={() => downloadFile(`${source.stream}.csv`, toCsv(inOrder()), 'text/csv')}
       >
         Download CSV
       </button>

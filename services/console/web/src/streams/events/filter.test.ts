@@ -1,10 +1,10 @@
 import { expect, test } from 'vitest';
 import { matcher } from './filter';
-import { Held } from './held';
+import { BoundedBuffer } from './held';
 
 const bytes = (text: string) => new TextEncoder().encode(text);
 
-test('a key is matched whole, a text anywhere', () => {
+test('matches a key exactly and text as a substring', () => {
   const event = {
     key: bytes('c-42'),
     value: bytes('{"city":"Köln"}'),
@@ -28,15 +28,15 @@ test('a key is matched whole, a text anywhere', () => {
   expect(matcher({ key: '' })?.({ headers: [] })).toBe(false);
 });
 
-test('what is held stays within its bounds, the newest first', () => {
-  const held = new Held<number>(3, 100);
+test('the buffer stays within its limits, newest first', () => {
+  const held = new BoundedBuffer<number>(3, 100);
   for (let number = 0; number < 50; number += 1) {
     held.push(number, 10);
-    expect(held.newest()).toEqual([number, number - 1, number - 2].filter((one) => one >= 0));
+    expect(held.newestFirst()).toEqual([number, number - 1, number - 2].filter((entry) => entry >= 0));
   }
   expect([held.size, held.dropped]).toEqual([3, 47]);
   held.push(50, 95);
-  expect(held.newest()).toEqual([50]);
+  expect(held.newestFirst()).toEqual([50]);
   held.push(51, 1000);
-  expect(held.newest()).toEqual([51]);
+  expect(held.newestFirst()).toEqual([51]);
 });

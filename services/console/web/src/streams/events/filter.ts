@@ -1,29 +1,29 @@
-// Which events are shown.
+// Filters events by key or text.
 
 import type { StoredEvent } from '../../gen/meridian/v1/events_pb';
-import { looseText } from './text';
+import { decodeUtf8Lossy } from './text';
 
 export interface Filter {
-  /** Exactly this key. */
+  /** Matches this exact key. */
   key?: string | undefined;
-  /** Somewhere in the key, the value or the headers, whatever the case. */
+  /** Matches a substring of the key, value or headers, ignoring case. */
   text?: string | undefined;
 }
 
-type Searched = Pick<StoredEvent, 'key' | 'value' | 'headers'>;
+type SearchableEvent = Pick<StoredEvent, 'key' | 'value' | 'headers'>;
 
-/** Undefined: all events match. */
-export function matcher({ key, text }: Filter): ((event: Searched) => boolean) | undefined {
-  const wanted = key === undefined ? undefined : new TextEncoder().encode(key);
+/** Returns a predicate, or `undefined` if the filter is empty. */
+export function matcher({ key, text }: Filter): ((event: SearchableEvent) => boolean) | undefined {
+  const keyBytes = key === undefined ? undefined : new TextEncoder().encode(key);
   const part = text?.toLowerCase();
-  if (wanted === undefined && part === undefined) return undefined;
+  if (keyBytes === undefined && part === undefined) return undefined;
   const has = (bytes: Uint8Array | undefined) =>
     bytes !== undefined &&
-    looseText(bytes)
+    decodeUtf8Lossy(bytes)
       .toLowerCase()
       .includes(part ?? '');
   return (event) =>
-    (wanted === undefined || isSame(event.key, wanted)) &&
+    (keyBytes === undefined || isSame(event.key, keyBytes)) &&
     (part === undefined ||
       has(event.key) ||
       has(event.value) ||
@@ -31,5 +31,5 @@ export function matcher({ key, text }: Filter): ((event: Searched) => boolean) |
 }
 
 function isSame(a: Uint8Array | undefined, b: Uint8Array): boolean {
-  return a !== undefined && a.length === b.length && a.every((byte, at) => byte === b[at]);
+  return a !== undefined && a.length === b.length && a.every((byte, index) => byte === b[index]);
 }

@@ -3,12 +3,12 @@ import { Field } from '../../ui/field';
 import { parseFrom } from './from';
 import { TimeField } from './time-field';
 
-/** As an address has it, and as people say it. */
-export type NamedPlace = readonly [from: string, name: string];
+/** A start position in URL syntax, with its label. */
+export type StartPreset = readonly [from: string, name: string];
 
-export const START: NamedPlace = ['start', 'Earliest event'];
+export const START: StartPreset = ['start', 'Earliest event'];
 
-const PLACES: readonly NamedPlace[] = [
+const DEFAULT_PRESETS: readonly StartPreset[] = [
   ['end', 'Now'],
   ['-5m', '5 minutes ago'],
   ['-1h', '1 hour ago'],
@@ -17,23 +17,23 @@ const PLACES: readonly NamedPlace[] = [
 ];
 
 interface FromFieldProps {
-  /** As an address has it. */
+  /** The start position in URL syntax. */
   from: string;
-  places?: readonly NamedPlace[];
-  /** False: no time is offered. */
+  presets?: readonly StartPreset[];
+  /** Whether the user can enter a specific time. */
   hasTime?: boolean;
   onChange: (from: string) => void;
 }
 
-/** Where reading begins: a place, a time or a cursor. */
-export function FromField({ from, places = PLACES, hasTime = true, onChange }: FromFieldProps) {
-  const isPlace = places.some(([place]) => place === from);
+/** Selects a start position: a preset, a time or a cursor. */
+export function FromField({ from, presets = DEFAULT_PRESETS, hasTime = true, onChange }: FromFieldProps) {
+  const isPreset = presets.some(([place]) => place === from);
   const parsed = parseFrom(from, Date.now());
-  const [typed, setTyped] = useState<'time' | 'cursor'>();
-  const kind = typed ?? (isPlace ? from : parsed?.at === 'cursor' ? 'cursor' : 'time');
+  const [inputText, setInputText] = useState<'time' | 'cursor'>();
+  const kind = inputText ?? (isPreset ? from : parsed?.at === 'cursor' ? 'cursor' : 'time');
   const choose = (to: string) => {
-    if (to === 'time' || to === 'cursor') return setTyped(to);
-    setTyped(undefined);
+    if (to === 'time' || to === 'cursor') return setInputText(to);
+    setInputText(undefined);
     onChange(to);
   };
   return (
@@ -41,7 +41,7 @@ export function FromField({ from, places = PLACES, hasTime = true, onChange }: F
       <Field label="From">
         {(control) => (
           <select {...control} value={kind} onChange={(event) => choose(event.target.value)}>
-            {places.map(([place, name]) => (
+            {presets.map(([place, name]) => (
               <option key={place} value={place}>
                 {name}
               </option>
@@ -66,9 +66,9 @@ export function FromField({ from, places = PLACES, hasTime = true, onChange }: F
 function CursorField({ cursor, onChange }: { cursor: string; onChange: (from: string) => void }) {
   const [text, setText] = useState(cursor);
   const isCursor = parseFrom(text, 0)?.at === 'cursor';
-  const take = (said: string) => {
-    setText(said);
-    if (said !== cursor && parseFrom(said, 0)?.at === 'cursor') onChange(said.trim());
+  const take = (input: string) => {
+    setText(input);
+    if (input !== cursor && parseFrom(input, 0)?.at === 'cursor') onChange(input.trim());
   };
   return (
     <Field

@@ -1,11 +1,11 @@
-// Where reading begins, as an address and `meridian consume --from` say it.
+// Parses start positions in the syntax of URLs and `meridian consume --from`.
 
 import { base64Decode, base64Encode } from '@bufbuild/protobuf/wire';
 
-export type From =
+export type StartPosition =
   | { at: 'start' }
   | { at: 'end' }
-  /** The first event of this time or later, in milliseconds since 1970. */
+  /** The first event at or after this time, in epoch milliseconds. */
   | { at: 'time'; ms: number }
   | { at: 'cursor'; cursor: Uint8Array };
 
@@ -16,38 +16,40 @@ const UNITS: Readonly<Record<string, number>> = {
   d: 86_400_000,
   w: 604_800_000,
 };
-/** A date, and perhaps a time of day, without an offset: that is UTC. */
-const BARE = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?)?$/;
-/** From here on a number counts milliseconds, and not seconds. */
-const MILLISECONDS = 100_000_000_000;
+/** A date with an optional time and no offset, which is read as UTC. */
+const ZONELESS_DATE = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?)?$/;
+/** Numbers from this value up are epoch milliseconds; smaller ones are seconds. */
+const MIN_EPOCH_MS = 100_000_000_000;
 
-/** Undefined: it says nothing that is understood. */
-export function parseFrom(text: string, now: number): From | undefined {
-  const said = text.trim();
-  if (said === 'start' || said === 'end') return { at: said };
-  const ms = moment(said, now);
+/** Returns `undefined` if the text is not a valid position. */
+export function parseFrom(text: string, now: number): StartPosition | undefined {
+  const input = text.trim();
+  if (input === 'start' || input === 'end') return { at: input };
+  const ms = parseTime(input, now);
   if (ms !== undefined) return ms >= 0 ? { at: 'time', ms } : undefined;
-  const cursor = parseCursor(said);
+  const cursor = parseCursor(input);
   return cursor === undefined ? undefined : { at: 'cursor', cursor };
 }
 
-/** Where a reader of the latest event of each key begins: a node takes no time for it, and not the end. */
+/** Returns the start position for a latest-by-key read, which supports only the start or a cursor. */
 export function latestFrom(from: string): string {
   return parseFrom(from, 0)?.at === 'cursor' ? from : 'start';
 }
 
-/** `-5m`, `2024-03-04`, `2024-03-04T12:00:00Z`, or seconds or milliseconds since 1970. */
-export function moment(text: string, now: number): number | undefined {
+/** Parses `-5m`, `2024-03-04`, `2024-03-04T12:00:00Z`, or epoch seconds or milliseconds. */
+export function parseTime(text: string, now: number): number | undefined {
   const ago = /^-(\d{1,9})([smhdw])$/.exec(text);
   if (ago !== null) return now - Number(ago[1]) * (UNITS[ago[2] ?? ''] ?? 0);
-  if (/^\d{9,14}$/.test(text)) return Number(text) * (Number(text) < MILLISECONDS ? 1000 : 1);
+  if (/^\d{9,14}$/.test(text)) return Number(text) * (Number(text) < MIN_EPOCH_MS ? 1000 : 1);
   if (!/^\d{4}-/.test(text)) return undefined;
-  const date = BARE.test(text) ? `${text.length === 10 ? `${text}T00:00` : text.replace(' ', 'T')}Z` : text;
+  const date = ZONELESS_DATE.test(text)
+    ? `${text.length === 10 ? `${text}T00:00` : text.replace(' ', 'T')}Z`
+    : text;
   const ms = Date.parse(date);
   return Number.isNaN(ms) ? undefined : ms;
 }
 
-/** Cursors are long, and begin with a small number, which is an A. */
+/** A cursor is long and starts with a small version byte, which is `A` in base64. */
 function parseCursor(text: string): Uint8Array | undefined {
   if (!/^A[\w-]{20,}$/.test(text)) return undefined;
   try {
@@ -57,7 +59,7 @@ function parseCursor(text: string): Uint8Array | undefined {
   }
 }
 
-/** As `meridian consume --print-cursor` prints it. */
+/** Formats a cursor as `meridian consume --print-cursor` does. */
 export function cursorText(cursor: Uint8Array): string {
   return base64Encode(cursor, 'url');
 }

@@ -1,28 +1,28 @@
-// The newest of what came, within bounds: a browser that reads for days does not grow.
+// A buffer of the newest items, limited by count and bytes, so that a long-running tab does not grow.
 
-export class Held<T> {
+export class BoundedBuffer<T> {
   #items: { item: T; bytes: number }[] = [];
-  /** What is before it is gone: the array is shortened now and then, and not each time. */
+  /** The index of the oldest live item. The array is compacted occasionally, not on every eviction. */
   #first = 0;
   #bytes = 0;
   #dropped = 0;
 
   constructor(
-    readonly most: number,
-    readonly mostBytes: number,
+    readonly maxItems: number,
+    readonly maxBytes: number,
   ) {}
 
   push(item: T, bytes: number): void {
     this.#items.push({ item, bytes });
     this.#bytes += bytes;
-    while (this.size > this.most || (this.#bytes > this.mostBytes && this.size > 1)) this.#drop();
+    while (this.size > this.maxItems || (this.#bytes > this.maxBytes && this.size > 1)) this.#evictOldest();
   }
 
-  #drop(): void {
+  #evictOldest(): void {
     this.#bytes -= this.#items[this.#first]?.bytes ?? 0;
     this.#first += 1;
     this.#dropped += 1;
-    if (this.#first > this.most) {
+    if (this.#first > this.maxItems) {
       this.#items = this.#items.slice(this.#first);
       this.#first = 0;
     }
@@ -32,13 +32,12 @@ export class Held<T> {
     return this.#items.length - this.#first;
   }
 
-  /** How many had to make room. */
+  /** The number of items evicted so far. */
   get dropped(): number {
     return this.#dropped;
   }
 
-  /** The newest first. */
-  newest(): T[] {
+  newestFirst(): T[] {
     const items: T[] = [];
     for (let at = this.#items.length - 1; at >= this.#first; at -= 1) {
       const held = this.#items[at];

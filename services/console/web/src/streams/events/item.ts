@@ -1,25 +1,25 @@
-// What a reading gives: events, and gaps where nobody has them any more.
+// The items of an event list: events, and gaps where events are lost.
 
 import type { StoredEvent } from '../../gen/meridian/v1/events_pb';
 
-/** Who wrote it, and in which partition. */
-export interface Place {
+/** The origin and partition of an item. */
+export interface ItemOrigin {
   partition: number;
   /** The region's name. */
   region: string;
   incarnation: number;
 }
 
-export interface EventItem extends Place {
+export interface EventItem extends ItemOrigin {
   kind: 'event';
-  /** Counts what was read, so that each has a name of its own. */
+  /** A sequence number that gives each item a unique key. */
   number: number;
   hlc: bigint;
   event: StoredEvent;
 }
 
-/** Offsets that no reachable copy has. */
-export interface GapItem extends Place {
+/** A range of offsets that no reachable region has. */
+export interface GapItem extends ItemOrigin {
   kind: 'gap';
   number: number;
   first: bigint;
@@ -29,20 +29,20 @@ export interface GapItem extends Place {
 
 export type Item = EventItem | GapItem;
 
-/** What was published, whatever else is known of it. */
-export interface Sized {
+/** The key, value and headers of an event. */
+export interface EventContent {
   key?: Uint8Array | undefined;
   value?: Uint8Array | undefined;
   headers: readonly { key: string; value?: Uint8Array | undefined }[];
 }
 
-/** Key, value and headers, in bytes. */
-export function sizeOf({ key, value, headers }: Sized): number {
+/** Returns the total bytes of the key, value and headers. */
+export function sizeOf({ key, value, headers }: EventContent): number {
   const ofHeaders = headers.reduce((sum, header) => sum + header.key.length + (header.value?.length ?? 0), 0);
   return (key?.length ?? 0) + (value?.length ?? 0) + ofHeaders;
 }
 
-/** `us`, or `us@1` for what a region wrote before it was restored. */
+/** Returns `us`, or `us@1` for an incarnation from before a restore. */
 export function writerName(region: string, incarnation: number, now: number): string {
   return incarnation === now ? region : `${region}@${incarnation}`;
 }

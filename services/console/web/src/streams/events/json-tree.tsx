@@ -1,16 +1,15 @@
 import type { Node } from 'jsonc-parser';
 import { type ReactNode, useState } from 'react';
-import { counted } from '../../text/human';
+import { pluralise } from '../../text/human';
 import styles from './events.module.css';
-import { type Json, type Part, partsOf, source } from './json';
-import { plain } from './text';
+import { childrenOf, type Json, type JsonChild, sourceText } from './json';
+import { escapeInvisible } from './text';
 
-/** So many parts are shown at once; the rest on demand. */
-const AT_ONCE = 100;
-/** Levels that are open at first. */
-const OPEN = 2;
+/** The number of children shown before the user asks for more. */
+const INITIAL_CHILDREN = 100;
+const INITIAL_OPEN_DEPTH = 2;
 
-/** JSON to be opened and closed, with the keyboard too. */
+/** A collapsible, keyboard-accessible JSON tree. */
 export function JsonTree({ json }: { json: Json }) {
   return (
     <div className={styles.tree}>
@@ -27,51 +26,51 @@ interface BranchProps {
 }
 
 function Branch({ json, node, name, depth }: BranchProps) {
-  const [isOpen, setIsOpen] = useState(depth < OPEN);
-  const [most, setMost] = useState(AT_ONCE);
+  const [isOpen, setIsOpen] = useState(depth < INITIAL_OPEN_DEPTH);
+  const [max, setMost] = useState(INITIAL_CHILDREN);
   const size = node.children?.length ?? 0;
   if ((node.type !== 'object' && node.type !== 'array') || size === 0) {
     return (
       <div className={styles.leaf}>
         {name}
         <bdi dir="ltr" className={node.type === 'string' ? styles.string : styles.value}>
-          {plain(source(json, node))}
+          {escapeInvisible(sourceText(json, node))}
         </bdi>
       </div>
     );
   }
-  const parts = isOpen ? partsOf(node) : [];
-  const what = node.type === 'object' ? `{ ${counted(size, 'field')} }` : `[ ${counted(size, 'value')} ]`;
+  const parts = isOpen ? childrenOf(node) : [];
+  const what = node.type === 'object' ? `{ ${pluralise(size, 'field')} }` : `[ ${pluralise(size, 'value')} ]`;
   return (
     <details open={isOpen} onToggle={(event) => setIsOpen(event.currentTarget.open)}>
       <summary>
         {name}
-        <span className="fine">{what}</span>
+        <span className="muted">{what}</span>
       </summary>
-      {parts.slice(0, most).map((part, at) => (
-        // The same name may come twice.
+      {parts.slice(0, max).map((part, index) => (
+        // Property names can repeat, so use the offset as the key.
         <Branch
           key={part.node.offset}
           json={json}
           node={part.node}
-          name={<Name part={part} at={at} />}
+          name={<Name part={part} at={index} />}
           depth={depth + 1}
         />
       ))}
-      {parts.length > most && (
-        <button type="button" className="small" onClick={() => setMost(most * 10)}>
-          {counted(parts.length - most, 'more', 'more')}…
+      {parts.length > max && (
+        <button type="button" className="small" onClick={() => setMost(max * 10)}>
+          {pluralise(parts.length - max, 'more', 'more')}…
         </button>
       )}
     </details>
   );
 }
 
-function Name({ part: { name }, at }: { part: Part; at: number }) {
+function Name({ part: { name }, at }: { part: JsonChild; at: number }) {
   return (
     <>
       <bdi dir="ltr" className={styles.name}>
-        {name === undefined ? at : plain(name)}
+        {name === undefined ? at : escapeInvisible(name)}
       </bdi>
       {': '}
     </>

@@ -1,19 +1,22 @@
 import { expect, test } from 'vitest';
-import { parseJson, partsOf, source } from './json';
+import { childrenOf, parseJson, sourceText } from './json';
 
-test('JSON keeps what it says: long numbers, order, names that come twice', () => {
+test('preserves long numbers, key order and duplicate keys', () => {
   const json = parseJson(' {"b": 12345678901234567890, "2": [1.0, null], "b": "\\u202e"}');
   if (json === undefined) throw new Error('it is JSON');
-  const parts = partsOf(json.root);
-  expect(parts.map(({ name, node }) => [name, source(json, node)])).toEqual([
+  const parts = childrenOf(json.root);
+  expect(parts.map(({ name, node }) => [name, sourceText(json, node)])).toEqual([
     ['b', '12345678901234567890'],
     ['2', '[1.0, null]'],
     ['b', '"\\u202e"'],
   ]);
-  expect(parts[1] && partsOf(parts[1].node).map(({ node }) => source(json, node))).toEqual(['1.0', 'null']);
+  expect(parts[1] && childrenOf(parts[1].node).map(({ node }) => sourceText(json, node))).toEqual([
+    '1.0',
+    'null',
+  ]);
 });
 
-test('what is not quite JSON is text', () => {
+test('treats invalid JSON as text', () => {
   for (const text of [
     '',
     '1',

@@ -1,4 +1,4 @@
-// JSON as it stands: numbers of any length, names that come twice and their order are kept, which JSON.parse would not do.
+// Parses JSON losslessly. Unlike JSON.parse, it preserves long numbers, duplicate keys and key order.
 
 import { type Node, type ParseError, parseTree } from 'jsonc-parser';
 
@@ -7,7 +7,7 @@ export interface Json {
   root: Node;
 }
 
-/** An object or a list; undefined: the text is something else, or JSON that goes deeper than a browser follows. */
+/** Parses an object or array. Returns `undefined` for other text, or if nesting overflows the stack. */
 export function parseJson(text: string): Json | undefined {
   if (!/^\s*[[{]/.test(text)) return undefined;
   const errors: ParseError[] = [];
@@ -20,21 +20,21 @@ export function parseJson(text: string): Json | undefined {
   }
 }
 
-export interface Part {
-  /** Its name in an object; undefined in a list. */
+export interface JsonChild {
+  /** The property name, or `undefined` for an array element. */
   name: string | undefined;
   node: Node;
 }
 
-/** What is in an object or a list. */
-export function partsOf({ type, children = [] }: Node): Part[] {
+/** Returns the properties of an object or the elements of an array. */
+export function childrenOf({ type, children = [] }: Node): JsonChild[] {
   if (type !== 'object') return children.map((node) => ({ name: undefined, node }));
   return children.flatMap(({ children: [name, node] = [] }) =>
     name === undefined || node === undefined ? [] : [{ name: String(name.value), node }],
   );
 }
 
-/** A value as it is written. */
-export function source({ text }: Json, { offset, length }: Node): string {
+/** Returns a value's original text. */
+export function sourceText({ text }: Json, { offset, length }: Node): string {
   return text.slice(offset, offset + length);
 }

@@ -1,42 +1,42 @@
 import { expect, test } from 'vitest';
-import { cursorText, moment, parseFrom } from './from';
+import { cursorText, parseFrom, parseTime } from './from';
 import { Position } from './position';
 
 const lane = (partition: number, region = 1) => ({ partition, origin: { region, incarnation: 1 } }) as never;
 const events = (first: number, last: number) =>
-  Array.from({ length: last - first + 1 }, (_, at) => ({ offset: BigInt(first + at) })) as never[];
+  Array.from({ length: last - first + 1 }, (_, index) => ({ offset: BigInt(first + index) })) as never[];
 const offsets = (taken: readonly { offset: bigint }[]) => taken.map(({ offset }) => Number(offset));
 
-test('after a break each event comes once', () => {
+test('delivers each event once after a reconnect', () => {
   const position = new Position();
   expect(position.cursor).toBeUndefined();
   position.begin(Uint8Array.of(1));
-  expect(offsets(position.take(lane(0), events(5, 7)))).toEqual([5, 6, 7]);
-  expect(offsets(position.take(lane(0, 2), events(5, 6)))).toEqual([5, 6]);
-  // The reading broke off before a mark, and begins at the first cursor again.
+  expect(offsets(position.dedupe(lane(0), events(5, 7)))).toEqual([5, 6, 7]);
+  expect(offsets(position.dedupe(lane(0, 2), events(5, 6)))).toEqual([5, 6]);
+  // The subscription broke before a mark, and resumes from the first cursor.
   position.begin(Uint8Array.of(9));
   expect(position.cursor).toEqual(Uint8Array.of(1));
-  expect(offsets(position.take(lane(0), events(5, 8)))).toEqual([8]);
-  expect(offsets(position.take(lane(1), events(0, 1)))).toEqual([0, 1]);
+  expect(offsets(position.dedupe(lane(0), events(5, 8)))).toEqual([8]);
+  expect(offsets(position.dedupe(lane(1), events(0, 1)))).toEqual([0, 1]);
   position.mark(Uint8Array.of(2));
   expect(position.cursor).toEqual(Uint8Array.of(2));
-  expect(offsets(position.take(lane(0), events(9, 9)))).toEqual([9]);
+  expect(offsets(position.dedupe(lane(0), events(9, 9)))).toEqual([9]);
 });
 
-test('a gap is told once, and what is behind it comes', () => {
+test('reports a gap once and continues after it', () => {
   const position = new Position();
-  expect([position.skip(lane(0), 5n), position.skip(lane(0), 5n), position.skip(lane(0), 6n)]).toEqual([
-    true,
-    false,
-    true,
-  ]);
-  expect(offsets(position.take(lane(0), events(4, 7)))).toEqual([6, 7]);
-  expect(position.take(lane(0), [])).toEqual([]);
+  expect([
+    position.acceptGap(lane(0), 5n),
+    position.acceptGap(lane(0), 5n),
+    position.acceptGap(lane(0), 6n),
+  ]).toEqual([true, false, true]);
+  expect(offsets(position.dedupe(lane(0), events(4, 7)))).toEqual([6, 7]);
+  expect(position.dedupe(lane(0), [])).toEqual([]);
 });
 
 const NOW = Date.UTC(2024, 2, 4, 12);
 
-test('where to begin is read as the command reads it', () => {
+test('parses start positions as the CLI does', () => {
   expect(['start', 'end', ' end '].map((text) => parseFrom(text, NOW)?.at)).toEqual(['start', 'end', 'end']);
   for (const text of [
     '2024-03-04T12:00:00Z',
@@ -48,14 +48,14 @@ test('where to begin is read as the command reads it', () => {
   ]) {
     expect(parseFrom(text, NOW), text).toEqual({ at: 'time', ms: NOW });
   }
-  expect(moment('2024-03-04', NOW)).toBe(NOW - 12 * 3_600_000);
-  expect([moment('-5m', NOW), moment('-1d', NOW)]).toEqual([NOW - 300_000, NOW - 86_400_000]);
+  expect(parseTime('2024-03-04', NOW)).toBe(NOW - 12 * 3_600_000);
+  expect([parseTime('-5m', NOW), parseTime('-1d', NOW)]).toEqual([NOW - 300_000, NOW - 86_400_000]);
   for (const bad of ['', 'yesterday', '5m', '1969-01-01', '2024-13-01', 'A', '-5y'])
     expect(parseFrom(bad, NOW), bad).toBeUndefined();
 });
 
-test('a cursor is read as it was written', () => {
-  const cursor = Uint8Array.from({ length: 21 }, (_, at) => (at === 0 ? 1 : 251 + (at % 5)));
+test('round-trips a cursor', () => {
+  const cursor = Uint8Array.from({ length: 21 }, (_, index) => (index === 0 ? 1 : 251 + (index % 5)));
   const text = cursorText(cursor);
   expect(text).toMatch(/^A[\w-]+$/);
   expect(parseFrom(text, NOW)).toEqual({ at: 'cursor', cursor });

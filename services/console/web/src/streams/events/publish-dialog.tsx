@@ -1,21 +1,21 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import { EventService, type PublishResponse } from '../../gen/meridian/v1/events_pb';
 import type { Stream } from '../../gen/meridian/v1/streams_pb';
-import { bytes, count } from '../../text/human';
+import { formatBytes, formatCount } from '../../text/human';
 import { ActionDialog } from '../../ui/action-dialog';
 import { Field } from '../../ui/field';
-import { State } from '../../ui/state';
+import { StatusBadge } from '../../ui/state';
 import { TextField } from '../../ui/text-field';
-import { useTenantWords } from '../tenants';
+import { useTenantArgs } from '../tenants';
 import { sizeOf } from './item';
-import { given } from './row';
-import { headersError, MOST_BYTES, written } from './written';
+import { toPublishJson } from './row';
+import { buildEvent, headersError, MAX_EVENT_BYTES } from './written';
 
-/** A longer command is better read from a file. */
-const MOST_SHOWN = 4000;
+/** For a longer event, the dialog suggests publishing from a file. */
+const MAX_COMMAND_LENGTH = 4000;
 
-/** What was typed and not published, by stream: a dialog is closed in a moment. */
+/** Unpublished input by stream ID, kept because a dialog is easily closed by accident. */
 const drafts = new Map<bigint, Draft>();
 
 interface Draft {
@@ -25,35 +25,37 @@ interface Draft {
   headers: string;
 }
 
-/** Publishes one event by hand, and stays open for another. */
+/** Publishes one event, and stays open for the next. */
 export function PublishDialog({ stream: { name, id }, onClose }: { stream: Stream; onClose: () => void }) {
-  const publish = useAct(EventService.method.publish);
+  const publish = useRpcMutation(EventService.method.publish);
   const [draft, setDraft] = useState(drafts.get(id) ?? { key: '', value: '', hasValue: true, headers: '' });
   const { key, value, hasValue, headers } = draft;
-  const type = (typed: Partial<Draft>) => {
-    const next = { ...draft, ...typed };
+  const updateDraft = (inputText: Partial<Draft>) => {
+    const next = { ...draft, ...inputText };
     drafts.set(id, next);
     setDraft(next);
   };
-  const [answer, setAnswer] = useState<PublishResponse>();
-  const ofTenant = useTenantWords(name?.tenant ?? '');
-  const event = written(key, hasValue ? value : undefined, headers);
+  const [response, setResponse] = useState<PublishResponse>();
+  const tenantArgs = useTenantArgs(name?.tenant ?? '');
+  const event = buildEvent(key, hasValue ? value : undefined, headers);
   const size = sizeOf(event);
-  const line = given(event);
+  const line = toPublishJson(event);
   return (
     <ActionDialog
       title={`Publish to ${name?.stream}`}
       verb="Publish"
       command={
-        line.length > MOST_SHOWN ? undefined : ['publish', name?.stream ?? '', '--with-metadata', ...ofTenant]
+        line.length > MAX_COMMAND_LENGTH
+          ? undefined
+          : ['publish', name?.stream ?? '', '--with-metadata', ...tenantArgs]
       }
       input={line}
-      isReady={size <= MOST_BYTES && headersError(headers) === undefined}
-      act={publish}
+      isReady={size <= MAX_EVENT_BYTES && headersError(headers) === undefined}
+      mutation={publish}
       onRun={() =>
-        publish.run({ stream: name, streamId: id, events: [event] }, (said) => {
+        publish.run({ stream: name, streamId: id, events: [event] }, (result) => {
           drafts.delete(id);
-          setAnswer(said);
+          setResponse(result);
         })
       }
       onClose={onClose}
@@ -61,16 +63,16 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
       <TextField
         label="Key"
         hint="Optional. Events with the same key stay in order."
-        isFirst
+        hasInitialFocus
         value={key}
-        onChange={(to) => type({ key: to })}
+        onChange={(to) => updateDraft({ key: to })}
       />
       <Field
         label="Value"
-        hint={`${bytes(size)} of the ${bytes(MOST_BYTES)} limit, including key and headers.`}
+        hint={`${formatBytes(size)} of the ${formatBytes(MAX_EVENT_BYTES)} limit, including key and headers.`}
         error={
-          size > MOST_BYTES
-            ? `The event is too large: ${bytes(size)} exceeds the limit of ${bytes(MOST_BYTES)}.`
+          size > MAX_EVENT_BYTES
+            ? `The event is too large: ${formatBytes(size)} exceeds the limit of ${formatBytes(MAX_EVENT_BYTES)}.`
             : undefined
         }
       >
@@ -81,7 +83,7 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
             spellCheck={false}
             disabled={!hasValue}
             value={hasValue ? value : ''}
-            onChange={(change) => type({ value: change.target.value })}
+            onChange={(change) => updateDraft({ value: change.target.value })}
           />
         )}
       </Field>
@@ -89,7 +91,7 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
         <input
           type="checkbox"
           checked={!hasValue}
-          onChange={(change) => type({ hasValue: !change.target.checked })}
+          onChange={(change) => updateDraft({ hasValue: !change.target.checked })}
         />
         Null value (a tombstone, which marks the key as deleted)
       </label>
@@ -100,32 +102,32 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
             rows={2}
             spellCheck={false}
             value={headers}
-            onChange={(change) => type({ headers: change.target.value })}
+            onChange={(change) => updateDraft({ headers: change.target.value })}
           />
         )}
       </Field>
-      {line.length > MOST_SHOWN && (
-        <p className="fine">
+      {line.length > MAX_COMMAND_LENGTH && (
+        <p className="muted">
           To publish this event with the CLI, save the value to a file and run{' '}
           <code>meridian publish {name?.stream} --file FILE --verbatim</code>.
         </p>
       )}
-      {answer !== undefined && !publish.isBusy && publish.trouble === undefined && (
-        <Outcome answer={answer} />
+      {response !== undefined && !publish.isBusy && publish.apiError === undefined && (
+        <Outcome answer={response} />
       )}
     </ActionDialog>
   );
 }
 
-function Outcome({ answer }: { answer: PublishResponse }) {
-  const result = answer.results[0]?.result;
+function Outcome({ answer: response }: { answer: PublishResponse }) {
+  const result = response.results[0]?.result;
   if (result?.case === 'position') {
     const { lane, offset } = result.value;
     return (
       <p role="status">
-        <State tone="good">
-          Published: partition {lane?.partition}, offset {count(offset)}
-        </State>
+        <StatusBadge tone="good">
+          Published: partition {lane?.partition}, offset {formatCount(offset)}
+        </StatusBadge>
       </p>
     );
   }

@@ -1,7 +1,7 @@
-// Reads a stream as it grows, and goes on by itself where a node restarts or a line breaks.
+// Subscribes to a stream, and reconnects after a node restart or a connection failure.
 
 import { type Client, Code, ConnectError } from '@connectrpc/connect';
-import { isFinal } from '../../api/trouble';
+import { isPermanentError } from '../../api/trouble';
 import {
   type EventService,
   type Events,
@@ -10,70 +10,73 @@ import {
   type SubscribeResponse,
   SubscribeStart_Format,
 } from '../../gen/meridian/v1/events_pb';
-import type { From } from './from';
+import type { StartPosition } from './from';
 import { Position } from './position';
 
-/** What is under way at once. More would only wait in the browser. */
+/** The flow-control window. More data would only queue in the browser. */
 const CREDIT_BYTES = 4n << 20n;
-/** The least that a node takes: so a page has much to show early, and decodes for a few milliseconds at a time. */
+/**
+ * The smallest size that a node accepts, so that events appear early and each message decodes in a few
+ * milliseconds.
+ */
 const MESSAGE_BYTES = 2n << 20n;
-/** For so long events are taken before the page gets its turn. */
-const TURN_MS = 12;
-const FIRST_WAIT_MS = 250;
-const LONGEST_WAIT_MS = 5000;
+/** How long to process events before yielding to the browser. */
+const YIELD_INTERVAL_MS = 12;
+const INITIAL_BACKOFF_MS = 250;
+const MAX_BACKOFF_MS = 5000;
 
-export interface Source {
+export interface StreamRef {
   tenant: string;
   stream: string;
 }
 
-export interface Reader {
-  /** Events of one lane that did not come before. */
+export interface SubscriptionListener {
+  /** Receives new events of one lane. */
   events: (events: readonly StoredEvent[], of: Events) => void;
   gap: (gap: Gap) => void;
-  /** Whether all that the region holds has come. */
-  caughtUp: (isSo: boolean) => void;
-  /** It broke off, and is tried again; undefined: it goes on. */
-  broken: (error: unknown) => void;
+  /** Reports whether every event stored in the region has been received. */
+  caughtUp: (isCaughtUp: boolean) => void;
+  /** Reports an error that is being retried, or `undefined` after reconnecting. */
+  setError: (error: unknown) => void;
 }
 
-/** Remembers where it is, so that it can be stopped and run again. */
-export class Reading {
+/** A subscription that remembers its position, so that it can be stopped and resumed. */
+export class Subscription {
   readonly #position = new Position();
 
   constructor(
     private readonly client: Client<typeof EventService>,
-    private readonly source: Source,
-    private readonly from: From,
-    /** Only the latest event of each key: from the start or a cursor. */
+    private readonly source: StreamRef,
+    private readonly from: StartPosition,
+    /** Read only the latest event of each key. Requires the start or a cursor as the position. */
     private readonly isLatest = false,
   ) {}
 
-  /** From where another reading would go on; undefined: it has not begun. */
+  /** The cursor to resume from, or `undefined` before the subscription starts. */
   get cursor(): Uint8Array | undefined {
     return this.#position.cursor;
   }
 
-  /** Reads until it is told to stop. Throws what asking again would not change. */
-  async run(reader: Reader, signal: AbortSignal): Promise<void> {
-    let wait = FIRST_WAIT_MS;
+  /** Reads until `signal` aborts. Throws errors that a retry cannot fix. */
+  async run(reader: SubscriptionListener, signal: AbortSignal): Promise<void> {
+    let backoffMs = INITIAL_BACKOFF_MS;
     while (!signal.aborted) {
       try {
         for await (const { response } of this.#open(signal)) {
-          // Another reading may have begun from here: what this one still had comes there.
+          // A newer run may have resumed from this position, and will receive the remaining events.
           if (signal.aborted) return;
-          this.#take(response, reader);
-          if (response.case === 'started') reader.broken(undefined);
-          else wait = FIRST_WAIT_MS;
-          await this.#turn();
+          this.#handleResponse(response, reader);
+          if (response.case === 'started') reader.setError(undefined);
+          else backoffMs = INITIAL_BACKOFF_MS;
+          await this.#yieldToBrowser();
         }
       } catch (error) {
         if (signal.aborted) return;
-        if (isFinal(error) || isGone(error)) throw error;
-        reader.broken(error);
+        if (isPermanentError(error) || isStreamGone(error)) throw error;
+        reader.setError(error);
       }
-      await sleep(wait, signal);
-      wait = Math.min(LONGEST_WAIT_MS, wait * 2);
+      await sleep(backoffMs, signal);
+      backoffMs = Math.min(MAX_BACKOFF_MS, backoffMs * 2);
     }
   }
 
@@ -84,13 +87,13 @@ export class Reading {
       maxMessageBytes: MESSAGE_BYTES,
       format: SubscribeStart_Format.EVENTS,
       latestByKey: this.isLatest,
-      // A cursor does not hold it.
+      // A cursor does not encode the time filter, so send it on every request.
       ...(this.from.at === 'time' && { notBeforeMs: BigInt(this.from.ms) }),
     };
-    return this.client.read({ ...start, from: this.#begin() }, { signal });
+    return this.client.read({ ...start, from: this.#startPosition() }, { signal });
   }
 
-  #begin() {
+  #startPosition() {
     const cursor = this.#position.cursor ?? (this.from.at === 'cursor' ? this.from.cursor : undefined);
     if (cursor !== undefined) return { case: 'cursor', value: cursor } as const;
     if (this.from.at === 'time') return { case: 'timeMs', value: BigInt(this.from.ms) } as const;
@@ -99,7 +102,7 @@ export class Reading {
       : ({ case: 'latest', value: {} } as const);
   }
 
-  #take(response: SubscribeResponse['response'], reader: Reader): void {
+  #handleResponse(response: SubscribeResponse['response'], reader: SubscriptionListener): void {
     switch (response.case) {
       case 'started':
         if (this.isLatest && !response.value.latestByKey) {
@@ -108,12 +111,12 @@ export class Reading {
         this.#position.begin(response.value.cursor);
         break;
       case 'events': {
-        const events = this.#position.take(response.value.lane, response.value.events);
+        const events = this.#position.dedupe(response.value.lane, response.value.events);
         if (events.length > 0) reader.events(events, response.value);
         break;
       }
       case 'gap':
-        if (this.#position.skip(response.value.lane, response.value.next)) reader.gap(response.value);
+        if (this.#position.acceptGap(response.value.lane, response.value.next)) reader.gap(response.value);
         break;
       case 'mark':
         this.#position.mark(response.value.cursor);
@@ -123,18 +126,18 @@ export class Reading {
     }
   }
 
-  #since = 0;
+  #lastYieldMs = 0;
 
-  /** Messages that are there already come without a pause: then the page would stand still. */
-  async #turn(): Promise<void> {
-    if (performance.now() - this.#since < TURN_MS) return;
+  /** Buffered messages arrive without a pause, and would otherwise freeze the page. */
+  async #yieldToBrowser(): Promise<void> {
+    if (performance.now() - this.#lastYieldMs < YIELD_INTERVAL_MS) return;
     await new Promise((resolve) => setTimeout(resolve));
-    this.#since = performance.now();
+    this.#lastYieldMs = performance.now();
   }
 }
 
-/** Whether the stream is not there, or is another one by now. */
-function isGone(error: unknown): boolean {
+/** Whether the stream was deleted or recreated. */
+function isStreamGone(error: unknown): boolean {
   return error instanceof ConnectError && [Code.NotFound, Code.FailedPrecondition].includes(error.code);
 }
 

@@ -1,11 +1,11 @@
-// An event as a line of JSON: what `meridian consume --with-metadata` prints, and `meridian publish` takes again.
+// Formats events as JSON Lines, in the format of `meridian consume --with-metadata` and `meridian publish`.
 
 import { base64Encode } from '@bufbuild/protobuf/wire';
-import type { Item, Sized } from './item';
-import { textOf } from './text';
+import type { EventContent, Item } from './item';
+import { decodeUtf8 } from './text';
 
-/** One item, without the end of the line. */
-export function row(item: Item): string {
+/** Formats one item, without a trailing newline. */
+export function toJsonLine(item: Item): string {
   const { partition, region } = item;
   const place = `"partition":${partition},"origin":${JSON.stringify(region)}`;
   if (item.kind === 'gap') {
@@ -15,7 +15,7 @@ export function row(item: Item): string {
   const fields = [
     place,
     incarnation === 1 ? '' : `"incarnation":${incarnation}`,
-    // 64 bits do not fit into JavaScript's numbers: they are written as they are.
+    // 64-bit integers do not fit in a JavaScript number, so write their digits directly.
     `"offset":${event.offset}`,
     `"hlc":"${hlc >> 16n}.${hlc & 0xffffn}"`,
     `"timestamp":${event.timestampMs}`,
@@ -23,21 +23,21 @@ export function row(item: Item): string {
     field('value', event.value),
     headersField(event.headers),
   ];
-  return `{${fields.filter((one) => one !== '').join(',')}}`;
+  return `{${fields.filter((entry) => entry !== '').join(',')}}`;
 }
 
-export function rows(items: readonly Item[]): string {
-  return items.map((item) => `${row(item)}\n`).join('');
+export function toJsonLines(items: readonly Item[]): string {
+  return items.map((item) => `${toJsonLine(item)}\n`).join('');
 }
 
-/** An event to be published, as `meridian publish --with-metadata` takes it. */
-export function given(event: Sized): string {
+/** Formats an event as input for `meridian publish --with-metadata`. */
+export function toPublishJson(event: EventContent): string {
   const key = event.key === undefined ? '' : field('key', event.key);
   const fields = [key, field('value', event.value), headersField(event.headers)];
-  return `{${fields.filter((one) => one !== '').join(',')}}`;
+  return `{${fields.filter((entry) => entry !== '').join(',')}}`;
 }
 
-function headersField(headers: Sized['headers']): string {
+function headersField(headers: EventContent['headers']): string {
   if (headers.length === 0) return '';
   const written = headers.map(
     (header) => `{"name":${JSON.stringify(header.key)},${field('value', header.value)}}`,
@@ -45,10 +45,10 @@ function headersField(headers: Sized['headers']): string {
   return `"headers":[${written.join(',')}]`;
 }
 
-/** What is no UTF-8 is written in base64 under another name. */
+/** Bytes that are not UTF-8 are written as base64, under `NAME_base64`. */
 function field(name: string, bytes: Uint8Array | undefined): string {
   if (bytes === undefined) return `"${name}":null`;
-  const text = textOf(bytes);
+  const text = decodeUtf8(bytes);
   return text === undefined
     ? `"${name}_base64":"${base64Encode(bytes)}"`
     : `"${name}":${JSON.stringify(text)}`;

@@ -1,52 +1,51 @@
-// What a page shows of a stream while it grows: the newest events that match, and what was left out.
+// A store for the live tail of a stream: the newest matching events, and counts of those left out.
 
 import type { Lane } from '../../gen/meridian/v1/common_pb';
 import type { Events, Gap, StoredEvent } from '../../gen/meridian/v1/events_pb';
 import { type Filter, matcher } from './filter';
-import { Held } from './held';
-import { type Item, type Place, sizeOf } from './item';
-import type { Reader, Reading } from './reading';
+import { BoundedBuffer } from './held';
+import { type Item, type ItemOrigin, sizeOf } from './item';
+import type { Subscription, SubscriptionListener } from './reading';
 
-/** More than anybody reads, and no more than a browser has room for. */
-const MOST = 5000;
-const MOST_BYTES = 64 << 20;
-/** What an event takes beside its bytes. */
-const OVERHEAD = 200;
-/** How often the page is drawn anew at most, in milliseconds, and at least. */
-const EVERY = 200;
-const SELDOM = 2000;
-/** After drawing, so many times as long is for reading: a slow machine would do nothing but draw. */
-const READING = 4;
-/** By then the page is drawn. */
-const FRAME = 20;
-/** Over so many milliseconds events are counted for a rate. */
-const SPAN = 2000;
+/** More events than a person reads, but few enough for a browser's memory. */
+const MAX_ITEMS = 5000;
+const MAX_BYTES = 64 << 20;
+/** The estimated memory per event, beyond its payload. */
+const ITEM_OVERHEAD_BYTES = 200;
+/** The interval between renders adapts within these bounds. */
+const MIN_RENDER_INTERVAL_MS = 200;
+const MAX_RENDER_INTERVAL_MS = 2000;
+/** Read for this many times as long as a render took, or a slow machine would only render. */
+const READ_TO_RENDER_RATIO = 4;
+/** The time after which a render is assumed to have been painted. */
+const FRAME_MS = 20;
+const RATE_WINDOW_MS = 2000;
 
 export type Phase = 'reading' | 'paused' | 'ended';
 
-export interface Shown {
+export interface Snapshot {
   phase: Phase;
-  /** The newest first, and only those that match. */
+  /** The matching items, newest first. */
   items: readonly Item[];
-  /** All that the region held has come. */
+  /** Whether every event stored in the region has been received. */
   isCaughtUp: boolean;
-  /** How many events came. */
+  /** The number of events received. */
   read: number;
-  /** Of them, how many do not match, or did not when they came. */
+  /** The number of events that fail the filter now, or failed it on arrival. */
   unmatched: number;
-  /** How many matched and had to make room for newer ones. */
+  /** The number of matching events evicted by newer ones. */
   dropped: number;
-  /** Events a second that come. */
+  /** Events received per second. */
   rate: number;
-  /** When the last event was published, in milliseconds since 1970. */
+  /** The publish time of the last event, in epoch milliseconds. */
   lastMs: bigint | undefined;
-  /** Why reading broke off, or ended. */
+  /** The error that interrupted or ended the subscription. */
   error: unknown;
-  /** From where another reading would go on. */
+  /** The cursor to resume from. */
   cursor: Uint8Array | undefined;
 }
 
-const NOTHING: Shown = {
+const EMPTY_SNAPSHOT: Snapshot = {
   phase: 'reading',
   items: [],
   isCaughtUp: false,
@@ -59,26 +58,26 @@ const NOTHING: Shown = {
   cursor: undefined,
 };
 
-/** Names a region by its number. */
+/** Maps a region ID to its name. */
 export type RegionNames = (region: number) => string;
 
-export class Tail implements Reader {
-  #shown: Shown = NOTHING;
-  readonly #held = new Held<Item>(MOST, MOST_BYTES);
+export class Tail implements SubscriptionListener {
+  #snapshot: Snapshot = EMPTY_SNAPSHOT;
+  readonly #buffer = new BoundedBuffer<Item>(MAX_ITEMS, MAX_BYTES);
   readonly #listeners = new Set<() => void>();
   #matches: ((event: StoredEvent) => boolean) | undefined;
-  /** What came before the filter was changed and does not match it. */
+  /** Buffered items that do not match the current filter. */
   #hidden = new WeakSet<Item>();
   #stop: AbortController | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
-  /** A rate that is not zero has to be told again once nothing comes. */
-  #calm: ReturnType<typeof setTimeout> | undefined;
-  #counted = { at: 0, read: 0 };
+  /** Publishes another snapshot when events stop, so that the rate drops to zero. */
+  #rateResetTimer: ReturnType<typeof setTimeout> | undefined;
+  #rateSample = { at: 0, read: 0 };
   #unmatched = 0;
-  #pause = EVERY;
+  #renderIntervalMs = MIN_RENDER_INTERVAL_MS;
 
   constructor(
-    private readonly reading: Pick<Reading, 'run' | 'cursor'>,
+    private readonly subscription: Pick<Subscription, 'run' | 'cursor'>,
     private readonly nameOf: RegionNames,
   ) {}
 
@@ -87,118 +86,126 @@ export class Tail implements Reader {
     return () => this.#listeners.delete(listener);
   };
 
-  readonly shown = (): Shown => this.#shown;
+  readonly snapshot = (): Snapshot => this.#snapshot;
 
-  /** Begins, or goes on after a pause with the event after the last one that came. */
+  /** Starts reading, or resumes after the last received event. */
   run(): void {
     if (this.#stop !== undefined) return;
     const stop = new AbortController();
     this.#stop = stop;
-    this.#tell({ phase: 'reading', error: undefined });
-    this.#counted = { at: performance.now(), read: this.#shown.read };
-    this.reading.run(this, stop.signal).catch((error: unknown) => {
+    this.#notify({ phase: 'reading', error: undefined });
+    this.#rateSample = { at: performance.now(), read: this.#snapshot.read };
+    this.subscription.run(this, stop.signal).catch((error: unknown) => {
       if (this.#stop !== stop) return;
       this.#stop = undefined;
-      this.#tell({ phase: 'ended', error });
+      this.#notify({ phase: 'ended', error });
     });
   }
 
-  /** The node holds nothing for it meanwhile: it is asked again from here. */
+  /** Closes the subscription. The node keeps no state for it; `run` resumes from the saved position. */
   pause(): void {
     this.#stop?.abort();
     this.#stop = undefined;
-    if (this.#shown.phase === 'reading') this.#tell({ phase: 'paused', rate: 0 });
+    if (this.#snapshot.phase === 'reading') this.#notify({ phase: 'paused', rate: 0 });
   }
 
-  /** What did not match when it came is not held, and does not come back. */
+  /**
+   * Sets the filter. Events that failed an earlier filter on arrival were not buffered and do not reappear.
+   */
   filter(filter: Filter): void {
     const matches = matcher(filter);
     this.#matches = matches;
-    const hidden = this.#held
-      .newest()
+    const hidden = this.#buffer
+      .newestFirst()
       .filter((item) => item.kind === 'event' && matches?.(item.event) === false);
     this.#hidden = new WeakSet(hidden);
-    this.#tell({});
+    this.#notify({});
   }
 
   events(events: readonly StoredEvent[], { lane, hlc }: Pick<Events, 'lane' | 'hlc'>): void {
-    const place = this.#place(lane);
-    let { read } = this.#shown;
+    const place = this.#itemOrigin(lane);
+    let { read } = this.#snapshot;
     for (const event of events) {
       read += 1;
       if (this.#matches !== undefined && !this.#matches(event)) {
         this.#unmatched += 1;
         continue;
       }
-      this.#held.push(
-        { kind: 'event', number: read, ...place, hlc, event: own(event) },
-        sizeOf(event) + OVERHEAD,
+      this.#buffer.push(
+        { kind: 'event', number: read, ...place, hlc, event: copyBytes(event) },
+        sizeOf(event) + ITEM_OVERHEAD_BYTES,
       );
     }
-    this.#shown = { ...this.#shown, read, lastMs: hlc >> 16n };
-    this.#soon();
+    this.#snapshot = { ...this.#snapshot, read, lastMs: hlc >> 16n };
+    this.#scheduleNotify();
   }
 
   gap({ lane, first, next, reason }: Gap): void {
-    const number = -Number(this.#held.size + this.#held.dropped + 1);
-    this.#held.push({ kind: 'gap', number, ...this.#place(lane), first, next, reason }, OVERHEAD);
-    this.#soon();
+    const number = -Number(this.#buffer.size + this.#buffer.dropped + 1);
+    this.#buffer.push(
+      { kind: 'gap', number, ...this.#itemOrigin(lane), first, next, reason },
+      ITEM_OVERHEAD_BYTES,
+    );
+    this.#scheduleNotify();
   }
 
   caughtUp(isCaughtUp: boolean): void {
-    this.#shown = { ...this.#shown, isCaughtUp };
-    this.#soon();
+    this.#snapshot = { ...this.#snapshot, isCaughtUp };
+    this.#scheduleNotify();
   }
 
-  broken(error: unknown): void {
-    if (error !== this.#shown.error) this.#tell({ error });
+  setError(error: unknown): void {
+    if (error !== this.#snapshot.error) this.#notify({ error });
   }
 
-  #place(lane: Lane | undefined): Place {
+  #itemOrigin(lane: Lane | undefined): ItemOrigin {
     const { region = 0, incarnation = 1 } = lane?.origin ?? {};
     return { partition: lane?.partition ?? 0, region: this.nameOf(region), incarnation };
   }
 
-  #soon(): void {
-    this.#timer ??= setTimeout(() => this.#tell({}), this.#pause);
+  #scheduleNotify(): void {
+    this.#timer ??= setTimeout(() => this.#notify({}), this.#renderIntervalMs);
   }
 
-  #tell(change: Partial<Shown>): void {
+  #notify(change: Partial<Snapshot>): void {
     clearTimeout(this.#timer);
-    clearTimeout(this.#calm);
+    clearTimeout(this.#rateResetTimer);
     this.#timer = undefined;
     const rate = this.#rate();
-    if (rate > 0) this.#calm = setTimeout(() => this.#tell({}), SPAN);
-    const held = this.#held.newest();
+    if (rate > 0) this.#rateResetTimer = setTimeout(() => this.#notify({}), RATE_WINDOW_MS);
+    const held = this.#buffer.newestFirst();
     const items = held.filter((item) => !this.#hidden.has(item));
-    this.#shown = {
-      ...this.#shown,
+    this.#snapshot = {
+      ...this.#snapshot,
       items,
       unmatched: this.#unmatched + held.length - items.length,
-      dropped: this.#held.dropped,
-      cursor: this.reading.cursor,
+      dropped: this.#buffer.dropped,
+      cursor: this.subscription.cursor,
       rate,
       ...change,
     };
-    const begun = performance.now();
+    const startedMs = performance.now();
     for (const listener of this.#listeners) listener();
     setTimeout(() => {
-      const took = performance.now() - begun - FRAME;
-      this.#pause = Math.min(SELDOM, Math.max(EVERY, READING * took));
-    }, FRAME);
+      const took = performance.now() - startedMs - FRAME_MS;
+      this.#renderIntervalMs = Math.min(
+        MAX_RENDER_INTERVAL_MS,
+        Math.max(MIN_RENDER_INTERVAL_MS, READ_TO_RENDER_RATIO * took),
+      );
+    }, FRAME_MS);
   }
 
   #rate(): number {
     const now = performance.now();
-    const { at, read } = this.#counted;
-    if (now - at < SPAN) return this.#shown.rate;
-    this.#counted = { at: now, read: this.#shown.read };
-    return ((this.#shown.read - read) * 1000) / (now - at);
+    const { at, read } = this.#rateSample;
+    if (now - at < RATE_WINDOW_MS) return this.#snapshot.rate;
+    this.#rateSample = { at: now, read: this.#snapshot.read };
+    return ((this.#snapshot.read - read) * 1000) / (now - at);
   }
 }
 
-/** The bytes of a message are one piece, which a single event would keep whole. */
-function own(event: StoredEvent): StoredEvent {
+/** Copies an event's bytes. They are views of the message's buffer, which they would otherwise keep alive. */
+function copyBytes(event: StoredEvent): StoredEvent {
   if (event.key !== undefined) event.key = event.key.slice();
   if (event.value !== undefined) event.value = event.value.slice();
   for (const header of event.headers) if (header.value !== undefined) header.value = header.value.slice();

@@ -1,14 +1,15 @@
-// Bytes as text. Whatever somebody published stays text: nothing in it moves the cursor, hides, or turns what is beside it around.
+// Renders untrusted bytes as text, escaping characters that are invisible or that reorder the surrounding
+// text.
 
 const STRICT = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 const LOOSE = new TextDecoder('utf-8', { ignoreBOM: true });
 
-/** Characters that do not show, or that change how others do: controls, halves of pairs, and those that set the direction of writing. */
-const UNSEEN = /[\p{Cc}\p{Cs}\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff]/gu;
-const NAMED: Readonly<Record<string, string>> = { '\n': '\\n', '\r': '\\r', '\t': '\\t' };
+/** Control characters, lone surrogates, zero-width characters and bidirectional overrides. */
+const INVISIBLE_CHARS = /[\p{Cc}\p{Cs}\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff]/gu;
+const NAMED_ESCAPES: Readonly<Record<string, string>> = { '\n': '\\n', '\r': '\\r', '\t': '\\t' };
 
-/** Undefined: it is no UTF-8. */
-export function textOf(bytes: Uint8Array): string | undefined {
+/** Returns `undefined` if the bytes are not valid UTF-8. */
+export function decodeUtf8(bytes: Uint8Array): string | undefined {
   try {
     return STRICT.decode(bytes);
   } catch {
@@ -16,42 +17,44 @@ export function textOf(bytes: Uint8Array): string | undefined {
   }
 }
 
-/** With signs in place of what is no UTF-8: for searching, not for showing. */
-export function looseText(bytes: Uint8Array): string {
+/** Replaces invalid sequences with U+FFFD. Intended for searching, not for display. */
+export function decodeUtf8Lossy(bytes: Uint8Array): string {
   return LOOSE.decode(bytes);
 }
 
-/** On one line, with escapes for what would not show. */
-export function plain(text: string): string {
-  return text.replace(UNSEEN, escaped);
+/** Escapes invisible characters, including line breaks. */
+export function escapeInvisible(text: string): string {
+  return text.replace(INVISIBLE_CHARS, escaped);
 }
 
-/** The same over several lines. */
-export function plainLines(text: string): string {
-  return text.replace(UNSEEN, (one) => (one === '\n' || one === '\t' ? one : escaped(one)));
+/** Like `escapeInvisible`, but keeps line breaks and tabs. */
+export function escapeMultiline(text: string): string {
+  return text.replace(INVISIBLE_CHARS, (entry) =>
+    entry === '\n' || entry === '\t' ? entry : escaped(entry),
+  );
 }
 
-function escaped(one: string): string {
-  return NAMED[one] ?? `\\u{${(one.codePointAt(0) ?? 0).toString(16)}}`;
+function escaped(entry: string): string {
+  return NAMED_ESCAPES[entry] ?? `\\u{${(entry.codePointAt(0) ?? 0).toString(16)}}`;
 }
 
-/** The first bytes, and not half of a character. */
-export function beginning(bytes: Uint8Array, most: number): Uint8Array {
-  if (bytes.length <= most) return bytes;
-  let end = most;
-  // What follows the first byte of a character begins with the bits 10; there are three at most.
-  while (end > most - 4 && end > 0 && ((bytes[end] ?? 0) & 0xc0) === 0x80) end -= 1;
+/** Returns at most `max` bytes, without splitting a character. */
+export function truncateUtf8(bytes: Uint8Array, max: number): Uint8Array {
+  if (bytes.length <= max) return bytes;
+  let end = max;
+  // Continuation bytes start with the bits 10, and a character has at most three.
+  while (end > max - 4 && end > 0 && ((bytes[end] ?? 0) & 0xc0) === 0x80) end -= 1;
   return bytes.subarray(0, end);
 }
 
-/** What a list shows of a key or value: its beginning on one line; what is no text in hex. */
-export function preview(bytes: Uint8Array, most = 160): string {
-  const start = beginning(bytes, most);
+/** Returns a one-line preview of a key or value, in hex if it is not text. */
+export function preview(bytes: Uint8Array, max = 160): string {
+  const start = truncateUtf8(bytes, max);
   const more = start.length < bytes.length ? '…' : '';
-  const text = textOf(start);
+  const text = decodeUtf8(start);
   return text === undefined
-    ? `${hex(bytes.subarray(0, most / 4))}${bytes.length > most / 4 ? '…' : ''}`
-    : plain(text) + more;
+    ? `${hex(bytes.subarray(0, max / 4))}${bytes.length > max / 4 ? '…' : ''}`
+    : escapeInvisible(text) + more;
 }
 
 /** `de ad be ef`. */
@@ -61,7 +64,7 @@ export function hex(bytes: Uint8Array): string {
 
 const ROW = 16;
 
-/** As `hexdump -C` shows them: where, sixteen bytes, and what of them is ASCII. */
+/** Formats bytes like `hexdump -C`: the offset, sixteen bytes and their ASCII form. */
 export function hexLines(bytes: Uint8Array): string[] {
   return Array.from({ length: Math.ceil(bytes.length / ROW) }, (_, row) => {
     const part = bytes.subarray(row * ROW, (row + 1) * ROW);

@@ -2,13 +2,13 @@ import { Field } from '../../ui/field';
 
 interface TimeFieldProps {
   label: string;
-  /** Milliseconds since 1970; undefined: none. */
+  /** The value in epoch milliseconds, or `undefined` if empty. */
   ms: number | undefined;
-  /** Gets it in UTC, as addresses and commands take it. */
+  /** Receives the time in UTC, as URLs and commands expect it. */
   onChange: (time: string | undefined) => void;
 }
 
-/** A point in time, in the reader's zone. */
+/** A date and time input in the user's time zone. */
 export function TimeField({ label, ms, onChange }: TimeFieldProps) {
   return (
     <Field label={label}>
@@ -18,10 +18,10 @@ export function TimeField({ label, ms, onChange }: TimeFieldProps) {
           {...control}
           type="datetime-local"
           step={1}
-          defaultValue={ms === undefined ? '' : forField(ms)}
+          defaultValue={ms === undefined ? '' : toInputValue(ms)}
           onBlur={({ target }) => {
             const at = target.value === '' ? undefined : new Date(target.value).getTime();
-            if (at === undefined ? ms !== undefined : target.value !== forField(ms ?? 0)) {
+            if (at === undefined ? ms !== undefined : target.value !== toInputValue(ms ?? 0)) {
               onChange(at === undefined ? undefined : new Date(at).toISOString());
             }
           }}
@@ -31,7 +31,7 @@ export function TimeField({ label, ms, onChange }: TimeFieldProps) {
   );
 }
 
-function forField(ms: number): string {
+function toInputValue(ms: number): string {
   const shifted = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000);
   return Number.isNaN(shifted.getTime()) ? '' : shifted.toISOString().slice(0, 19);
 }

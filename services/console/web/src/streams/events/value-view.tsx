@@ -1,67 +1,71 @@
 import { useMemo, useState } from 'react';
-import { bytes as size } from '../../text/human';
+import { formatBytes as size } from '../../text/human';
 import { CopyButton } from '../../ui/copy-button';
 import styles from './events.module.css';
 import { parseJson } from './json';
 import { JsonTree } from './json-tree';
-import { save } from './save';
-import { beginning, hexLines, plainLines, textOf } from './text';
+import { downloadFile } from './save';
+import { decodeUtf8, escapeMultiline, hexLines, truncateUtf8 } from './text';
 
-/** So much of a value is shown at first. */
-const FIRST_TEXT = 16 << 10;
-const FIRST_HEX = 2 << 10;
-/** So many lines of hex are laid out at once, once they come into sight. */
-const LINES = 256;
+/** The number of bytes shown until the user expands the value. */
+const TEXT_PREVIEW_BYTES = 16 << 10;
+const HEX_PREVIEW_BYTES = 2 << 10;
+/** Hex lines are laid out in blocks of this size as they scroll into view. */
+const HEX_BLOCK_LINES = 256;
 
-type Form = 'json' | 'text' | 'hex';
+type ValueFormat = 'json' | 'text' | 'hex';
 
 interface ValueViewProps {
-  /** What it is: `Key`, `Value`. */
+  /** The heading: `Key` or `Value`. */
   label: string;
   value: Uint8Array | undefined;
-  /** For the file that it is saved as, without its ending. */
+  /** The download file name, without an extension. */
   fileName: string;
 }
 
-/** A key or a value in whichever form says the most; the whole of it on demand. */
+/** Shows a key or value as JSON, text or hex. Long values are truncated until expanded. */
 export function ValueView({ label, value, fileName }: ValueViewProps) {
-  const text = useMemo(() => value && textOf(value), [value]);
+  const text = useMemo(() => value && decodeUtf8(value), [value]);
   const json = useMemo(() => (text === undefined ? undefined : parseJson(text)), [text]);
-  const forms: Form[] = [
+  const forms: ValueFormat[] = [
     ...(json ? (['json'] as const) : []),
     ...(text === undefined ? [] : (['text'] as const)),
     'hex',
   ];
-  const [chosen, setChosen] = useState<Form>();
+  const [selected, setSelected] = useState<ValueFormat>();
   const [isWhole, setIsWhole] = useState(false);
-  if (value === undefined) return <Nothing label={label} what="none" />;
-  if (value.length === 0) return <Nothing label={label} what="empty" />;
-  const form = chosen ?? forms[0] ?? 'hex';
-  const first = form === 'hex' ? FIRST_HEX : FIRST_TEXT;
-  const isCut = form !== 'json' && !isWhole && value.length > first;
-  const shown = isCut ? beginning(value, first) : value;
-  const ending = json ? 'json' : text === undefined ? 'bin' : 'txt';
+  if (value === undefined) return <EmptyValue label={label} what="none" />;
+  if (value.length === 0) return <EmptyValue label={label} what="empty" />;
+  const form = selected ?? forms[0] ?? 'hex';
+  const first = form === 'hex' ? HEX_PREVIEW_BYTES : TEXT_PREVIEW_BYTES;
+  const isTruncated = form !== 'json' && !isWhole && value.length > first;
+  const visible = isTruncated ? truncateUtf8(value, first) : value;
+  const extension = json ? 'json' : text === undefined ? 'bin' : 'txt';
   return (
     <section className="stack tight" aria-label={label}>
       <div className="row">
         <h3>{label}</h3>
-        <span className="fine">{size(value.length)}</span>
+        <span className="muted">{size(value.length)}</span>
         <fieldset className={styles.forms}>
-          <legend className="unseen">{label} format</legend>
-          {forms.map((one) => (
+          <legend className="visually-hidden">{label} format</legend>
+          {forms.map((entry) => (
             <button
-              key={one}
+              key={entry}
               type="button"
               className="small"
-              aria-pressed={one === form}
-              onClick={() => setChosen(one)}
+              aria-pressed={entry === form}
+              onClick={() => setSelected(entry)}
             >
-              {NAMES[one]}
+              {NAMES[entry]}
             </button>
           ))}
         </fieldset>
         {text !== undefined && <CopyButton text={text} />}
-        <button type="button" className="small" onClick={() => save(`${fileName}.${ending}`, value)}>
+        <button
+          type="button"
+          className="small"
+          onClick={() => downloadFile(`${fileName}.${extension}`, value)}
+        >
           Download
         </button>
       </div>
@@ -69,12 +73,12 @@ export function ValueView({ label, value, fileName }: ValueViewProps) {
         <JsonTree json={json} />
       ) : form === 'text' ? (
         <pre className={styles.bytes} dir="ltr">
-          {plainLines(textOf(shown) ?? '')}
+          {escapeMultiline(decodeUtf8(visible) ?? '')}
         </pre>
       ) : (
-        <Hex value={shown} />
+        <Hex value={visible} />
       )}
-      {isCut && (
+      {isTruncated && (
         <button type="button" onClick={() => setIsWhole(true)}>
           Truncated. Show all {size(value.length)}
         </button>
@@ -83,21 +87,21 @@ export function ValueView({ label, value, fileName }: ValueViewProps) {
   );
 }
 
-const NAMES: Readonly<Record<Form, string>> = { json: 'JSON', text: 'Text', hex: 'Hex' };
+const NAMES: Readonly<Record<ValueFormat, string>> = { json: 'JSON', text: 'Text', hex: 'Hex' };
 
-function Nothing({ label, what }: { label: string; what: string }) {
+function EmptyValue({ label, what }: { label: string; what: string }) {
   return (
     <div className="row">
       <h3>{label}</h3>
-      <span className="fine">{what}</span>
+      <span className="muted">{what}</span>
     </div>
   );
 }
 
 function Hex({ value }: { value: Uint8Array }) {
   const lines = useMemo(() => hexLines(value), [value]);
-  const blocks = Array.from({ length: Math.ceil(lines.length / LINES) }, (_, at) =>
-    lines.slice(at * LINES, (at + 1) * LINES),
+  const blocks = Array.from({ length: Math.ceil(lines.length / HEX_BLOCK_LINES) }, (_, index) =>
+    lines.slice(index * HEX_BLOCK_LINES, (index + 1) * HEX_BLOCK_LINES),
   );
   return (
     // biome-ignore lint/a11y/noNoninteractiveTabindex: a region that scrolls has to take the focus

@@ -1,22 +1,24 @@
-// An event that somebody writes by hand.
+// Builds and validates an event from the publish form.
 
-/** Key, value and headers together. */
-export const MOST_BYTES = 1 << 20;
+/** The limit for the key, value and headers together. */
+export const MAX_EVENT_BYTES = 1 << 20;
 
-export interface Written {
+export interface DraftEvent {
   key?: Uint8Array;
   value?: Uint8Array;
   headers: { key: string; value?: Uint8Array }[];
 }
 
-/** What is wrong with headers, NAME=VALUE a line; undefined: nothing. */
+/** Returns an error message unless every header line is NAME=VALUE. */
 export function headersError(headers: string): string | undefined {
-  const wrong = headers.split('\n').find((line) => line.trim() !== '' && !/^\s*[^=\s][^=]*=/.test(line));
-  return wrong === undefined ? undefined : `Invalid header “${wrong}”: expected NAME=VALUE.`;
+  const invalidLine = headers
+    .split('\n')
+    .find((line) => line.trim() !== '' && !/^\s*[^=\s][^=]*=/.test(line));
+  return invalidLine === undefined ? undefined : `Invalid header “${invalidLine}”: expected NAME=VALUE.`;
 }
 
-/** An empty key is none. `value` undefined: the event has no value, which says that what the key names is gone. */
-export function written(key: string, value: string | undefined, headers: string): Written {
+/** An empty `key` means no key. An undefined `value` makes the event a tombstone. */
+export function buildEvent(key: string, value: string | undefined, headers: string): DraftEvent {
   const bytes = (text: string) => new TextEncoder().encode(text);
   return {
     ...(key !== '' && { key: bytes(key) }),

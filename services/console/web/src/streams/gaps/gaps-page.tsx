@@ -2,18 +2,18 @@ import { getRouteApi } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { useTopology } from '../../cluster/use-topology';
 import { CommandLine } from '../../ui/command-line';
-import { OldNote } from '../../ui/old-note';
-import { Empty, Page, Panel } from '../../ui/page';
+import { StaleDataNotice } from '../../ui/old-note';
+import { EmptyState, Page, Panel } from '../../ui/page';
 import { StreamsTabs } from '../streams-tabs';
 import { TenantSelect } from '../tenant-select';
-import { useTenant, useTenantWords } from '../tenants';
+import { useTenant, useTenantArgs } from '../tenants';
 import { GapsTable } from './gaps-table';
-import { Silent } from './silent';
+import { UnreachableNotice } from './silent';
 import { useGaps } from './use-gaps';
 
 const route = getRouteApi('/streams/gaps');
 
-/** What regions miss of all streams of a tenant. */
+/** Lists the events that regions missed, for all streams of a tenant. */
 export function GapsPage() {
   const tenant = useTenant(route.useSearch().tenant);
   return (
@@ -27,16 +27,16 @@ export function GapsPage() {
 function Gaps({ tenant }: { tenant: string }) {
   const { region, sort } = route.useSearch();
   const navigate = route.useNavigate();
-  const { rows, silent, isLoading, at, trouble } = useGaps(tenant);
-  const ofTenant = useTenantWords(tenant);
-  const shown = useMemo(
+  const { rows, unreachable, isLoading, at, apiError } = useGaps(tenant);
+  const tenantArgs = useTenantArgs(tenant);
+  const visible = useMemo(
     () => (region === undefined ? rows : rows.filter((row) => row.region === region)),
     [rows, region],
   );
   return (
     <Panel
       title={`Streams in tenant ${tenant}`}
-      beside={
+      headerExtra={
         <span className="row">
           <RegionSelect
             region={region}
@@ -55,24 +55,26 @@ function Gaps({ tenant }: { tenant: string }) {
         Events are retained for a disconnected region, up to a limit. If the region is disconnected for too
         long, it skips the events that were deleted. These gaps are listed here.
       </p>
-      <OldNote reading={{ data: isLoading || trouble !== undefined ? undefined : rows, at, trouble }} />
-      {trouble === undefined && <Silent regions={silent} />}
+      <StaleDataNotice
+        query={{ data: isLoading || apiError !== undefined ? undefined : rows, at, apiError }}
+      />
+      {apiError === undefined && <UnreachableNotice regions={unreachable} />}
       {isLoading && <p role="status">Loading…</p>}
-      {shown.length > 0 && (
+      {visible.length > 0 && (
         <GapsTable
-          rows={shown}
-          linked={tenant}
+          rows={visible}
+          linkTenant={tenant}
           sort={sort}
           onSort={(to) => void navigate({ search: (before) => ({ ...before, sort: to }), replace: true })}
         />
       )}
-      {shown.length === 0 && !isLoading && trouble === undefined && (
-        <Empty>
+      {visible.length === 0 && !isLoading && apiError === undefined && (
+        <EmptyState>
           {region ?? 'No region'} has {region === undefined ? 'missed any' : 'not missed any'} events in this
           tenant.
-        </Empty>
+        </EmptyState>
       )}
-      <CommandLine words={['gap', 'list', ...ofTenant]} />
+      <CommandLine words={['gap', 'list', ...tenantArgs]} />
     </Panel>
   );
 }

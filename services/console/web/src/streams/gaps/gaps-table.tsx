@@ -1,20 +1,20 @@
 import { Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { type Column, DataTable } from '../../ui/data-table';
-import { State } from '../../ui/state';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import { fateText, type GapRow, offsetsText } from './gaps';
+import { describeOutcome, type GapRow, offsetsText } from './gaps';
 
 interface GapsTableProps {
   rows: readonly GapRow[];
-  /** The tenant, where the streams are named and lead to their pages. */
-  linked?: string;
+  /** If set, a column links to each stream of this tenant. */
+  linkTenant?: string;
   sort?: string | undefined;
   onSort?: (sort: string | undefined) => void;
 }
 
-export function GapsTable({ rows, linked, sort, onSort }: GapsTableProps) {
-  const columns = useMemo(() => columnsOf(linked), [linked]);
+export function GapsTable({ rows, linkTenant, sort, onSort }: GapsTableProps) {
+  const columns = useMemo(() => buildColumns(linkTenant), [linkTenant]);
   return (
     <DataTable
       label="Missed events"
@@ -29,7 +29,7 @@ export function GapsTable({ rows, linked, sort, onSort }: GapsTableProps) {
   );
 }
 
-function columnsOf(linked: string | undefined): Column<GapRow>[] {
+function buildColumns(linkTenant: string | undefined): Column<GapRow>[] {
   const stream: Column<GapRow> = {
     id: 'stream',
     header: 'Stream',
@@ -37,8 +37,8 @@ function columnsOf(linked: string | undefined): Column<GapRow>[] {
     cell: (row) => (
       <Link
         to="/streams/$tenant/$stream"
-        params={{ tenant: linked ?? '', stream: row.stream }}
-        className="cut"
+        params={{ tenant: linkTenant ?? '', stream: row.stream }}
+        className="truncate"
         style={{ maxWidth: 'min(18rem, 45vw)' }}
         title={row.stream}
       >
@@ -54,7 +54,7 @@ function columnsOf(linked: string | undefined): Column<GapRow>[] {
       sortBy: ({ region }) => region,
       cell: ({ region }) => region,
     },
-    ...(linked === undefined ? [] : [stream]),
+    ...(linkTenant === undefined ? [] : [stream]),
     {
       id: 'partition',
       header: 'Partition',
@@ -81,15 +81,15 @@ function columnsOf(linked: string | undefined): Column<GapRow>[] {
     {
       id: 'fate',
       header: 'Effect on consumers',
-      sortBy: (row) => fateText(row).text,
+      sortBy: (row) => describeOutcome(row).text,
       cell: (row) => {
-        const { tone, text } = fateText(row);
+        const { tone, text } = describeOutcome(row);
         return (
-          // Wide enough for a few words on a line: rather the table scrolls.
+          // Keep a few words per line, even if the table then scrolls.
           <div style={{ minWidth: '14rem' }}>
-            <State tone={tone} title={text}>
+            <StatusBadge tone={tone} title={text}>
               {text}
-            </State>
+            </StatusBadge>
           </div>
         );
       },

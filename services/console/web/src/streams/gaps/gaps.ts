@@ -1,36 +1,36 @@
-// Events that a region never got, as `meridian gap list` tells them.
+// Describes the events that a region never received, as `meridian gap list` does.
 
-import { listed } from '../../cluster/node-names';
+import { formatList } from '../../cluster/node-names';
 import type { RegionGap } from '../../gen/meridian/v1/cluster_pb';
-import { count } from '../../text/human';
+import { formatCount } from '../../text/human';
 import type { Tone } from '../../ui/state';
 import type { Origins } from '../origins';
 
-/** Offsets of a lane that a region went on without. */
+/** A range of a lane's offsets that a region skipped. */
 export interface GapRow {
-  /** Which region lacks them. */
+  /** The region that lacks the events. */
   region: string;
   stream: string;
   partition: number;
-  /** Who wrote them: `us`, or `us@1` before it was restored. */
+  /** The origin: `us`, or `us@1` for an incarnation from before a restore. */
   writer: string;
   first: bigint;
-  /** The offset after the last. */
+  /** The end offset, exclusive. */
   next: bigint;
   sinceMs: bigint;
-  /** What it means to who reads in that region. */
-  fate: Fate;
-  /** Regions that could not be asked for them when the region went on. */
-  unasked: readonly string[];
+  /** The effect on consumers in that region. */
+  outcome: GapOutcome;
+  /** Regions that were unreachable when the gap was skipped, and may have the events. */
+  unreachedRegions: readonly string[];
 }
 
-export type Fate =
-  /** They never see the events. */
-  | { is: 'missed' }
-  /** They get them from these regions. */
-  | { is: 'elsewhere'; regions: readonly string[] }
-  /** The region would not keep the events any more, had it got them. */
-  | { is: 'expired' };
+export type GapOutcome =
+  /** Consumers never receive the events. */
+  | { kind: 'missed' }
+  /** Consumers are served from these regions. */
+  | { kind: 'elsewhere'; regions: readonly string[] }
+  /** The events would be past the region's retention by now. */
+  | { kind: 'expired' };
 
 export function gapRow(region: string, gap: RegionGap, { writer }: Pick<Origins, 'writer'>): GapRow {
   const { lane, originRegion, heldBy, isExpired } = gap;
@@ -42,25 +42,31 @@ export function gapRow(region: string, gap: RegionGap, { writer }: Pick<Origins,
     first: gap.first,
     next: gap.next,
     sinceMs: gap.sinceMs,
-    fate: heldBy.length > 0 ? { is: 'elsewhere', regions: heldBy } : { is: isExpired ? 'expired' : 'missed' },
-    unasked: gap.unasked,
+    outcome:
+      heldBy.length > 0 ? { kind: 'elsewhere', regions: heldBy } : { kind: isExpired ? 'expired' : 'missed' },
+    unreachedRegions: gap.unasked,
   };
 }
 
 /** `1,000 to 23,291`, or `7`. */
 export function offsetsText({ first, next }: Pick<GapRow, 'first' | 'next'>): string {
-  return next - first <= 1n ? count(first) : `${count(first)} to ${count(next - 1n)}`;
+  return next - first <= 1n ? formatCount(first) : `${formatCount(first)} to ${formatCount(next - 1n)}`;
 }
 
-export function fateText({ fate, unasked }: Pick<GapRow, 'fate' | 'unasked'>): { tone: Tone; text: string } {
-  switch (fate.is) {
+export function describeOutcome({
+  outcome,
+  unreachedRegions,
+}: Pick<GapRow, 'outcome' | 'unreachedRegions'>): { tone: Tone; text: string } {
+  switch (outcome.kind) {
     case 'elsewhere':
-      return { tone: 'good', text: `served from ${listed(fate.regions)}` };
+      return { tone: 'good', text: `served from ${formatList(outcome.regions)}` };
     case 'expired':
       return { tone: 'quiet', text: 'none: already past retention' };
     case 'missed': {
       const more =
-        unasked.length === 0 ? '' : `; ${listed(unasked)} may have these events but could not be reached`;
+        unreachedRegions.length === 0
+          ? ''
+          : `; ${formatList(unreachedRegions)} may have these events but could not be reached`;
       return { tone: 'bad', text: `not delivered${more}` };
     }
   }

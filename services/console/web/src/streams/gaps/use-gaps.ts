@@ -1,44 +1,46 @@
 import type { Transport } from '@connectrpc/connect';
 import { useCallback, useMemo } from 'react';
 import { type CallOptions, call } from '../../api/calls';
-import { type Regions, useEachRegion } from '../../cluster/use-each-region';
+import { type RegionResults, useEachRegion } from '../../cluster/use-each-region';
 import { ClusterService, type RegionGap } from '../../gen/meridian/v1/cluster_pb';
 import { useOrigins } from '../origins';
 import { type GapRow, gapRow } from './gaps';
 
-const EVERY = 30_000;
+const POLL_INTERVAL_MS = 30_000;
 
-export interface Gaps extends Pick<Regions<unknown>, 'silent' | 'at' | 'trouble' | 'isLoading'> {
-  /** Those of all regions that answered; the same array as long as nothing changes. */
+export interface Gaps extends Pick<RegionResults<unknown>, 'unreachable' | 'at' | 'apiError' | 'isLoading'> {
+  /** The gaps of all responding regions. The array is referentially stable. */
   rows: readonly GapRow[];
 }
 
-/** What each region misses of a tenant's streams. */
+/** Polls every region for the gaps in a tenant's streams. */
 export function useGaps(tenant: string): Gaps {
-  const ask = useCallback(
-    (transport: Transport, options: CallOptions) => gapsOf(transport, tenant, options),
+  const makeRequest = useCallback(
+    (transport: Transport, options: CallOptions) => fetchGaps(transport, tenant, options),
     [tenant],
   );
-  const { answers, ...rest } = useEachRegion(['gaps', tenant], ask, { every: EVERY });
+  const { answers: responses, ...rest } = useEachRegion(['gaps', tenant], makeRequest, {
+    refetchIntervalMs: POLL_INTERVAL_MS,
+  });
   const origins = useOrigins();
   const rows = useMemo(
     () =>
       origins === undefined
         ? []
-        : answers.flatMap(({ region, data }) => data.map((gap) => gapRow(region, gap, origins))),
-    [answers, origins],
+        : responses.flatMap(({ region, data }) => data.map((gap) => gapRow(region, gap, origins))),
+    [responses, origins],
   );
   return { rows, ...rest };
 }
 
-/** All pages of one region's list. */
-async function gapsOf(transport: Transport, tenant: string, options: CallOptions): Promise<RegionGap[]> {
-  const found: RegionGap[] = [];
+/** Fetches all pages of one region's gaps. */
+async function fetchGaps(transport: Transport, tenant: string, options: CallOptions): Promise<RegionGap[]> {
+  const results: RegionGap[] = [];
   let pageToken = '';
   do {
-    const answer = await call(transport, ClusterService.method.listGaps, { tenant, pageToken }, options);
-    found.push(...answer.gaps);
-    pageToken = answer.nextPageToken;
+    const response = await call(transport, ClusterService.method.listGaps, { tenant, pageToken }, options);
+    results.push(...response.gaps);
+    pageToken = response.nextPageToken;
   } while (pageToken !== '');
-  return found;
+  return results;
 }

@@ -1,40 +1,40 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import { type Group, GroupService } from '../../gen/meridian/v1/groups_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
 import { TextField } from '../../ui/text-field';
 import { FromField } from '../events/from-field';
-import type { Source } from '../events/reading';
+import type { StreamRef } from '../events/reading';
 import { nameError } from '../settings';
-import { useTenantWords } from '../tenants';
-import { GROUP_PLACES } from './group-places';
-import { fixed, SCOPES, type Scope, scopeText, startOf } from './groups';
+import { useTenantArgs } from '../tenants';
+import { GROUP_START_PRESETS } from './group-places';
+import { SCOPES, type Scope, scopeText, startOf, toAbsolutePosition } from './groups';
 
 interface CreateGroupDialogProps {
-  source: Source;
-  /** Gets the name of the group that is there now. */
-  onMade: (group: string) => void;
+  source: StreamRef;
+  /** Receives the name of the new or existing group. */
+  onCreated: (group: string) => void;
   onClose: () => void;
 }
 
-/** Makes a group before its first member does, so that it begins at a chosen place. */
-export function CreateGroupDialog({ source, onMade, onClose }: CreateGroupDialogProps) {
-  const create = useAct(GroupService.method.createGroup);
+/** Creates a group before its first member joins, so that it starts at a chosen position. */
+export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDialogProps) {
+  const create = useRpcMutation(GroupService.method.createGroup);
   const [name, setName] = useState('');
   const [from, setFrom] = useState('start');
   const [scope, setScope] = useState<Scope>('region');
-  const [known, setKnown] = useState<Group>();
-  const ofTenant = useTenantWords(source.tenant);
-  const place = fixed(from, Date.now());
-  const isReady = name !== '' && nameError(name) === undefined && place !== undefined;
-  if (known !== undefined) {
+  const [existing, setExisting] = useState<Group>();
+  const tenantArgs = useTenantArgs(source.tenant);
+  const position = toAbsolutePosition(from, Date.now());
+  const isReady = name !== '' && nameError(name) === undefined && position !== undefined;
+  if (existing !== undefined) {
     return (
-      <Dialog title={`Group ${known.group} already exists`} onClose={onClose}>
+      <Dialog title={`Group ${existing.group} already exists`} onClose={onClose}>
         <p>The group's position was not changed. To change it, reset the group.</p>
         <footer className="dialog-foot">
-          <button type="button" className="primary" data-first onClick={() => onMade(known.group)}>
+          <button type="button" className="primary" data-first onClick={() => onCreated(existing.group)}>
             View group
           </button>
         </footer>
@@ -47,17 +47,17 @@ export function CreateGroupDialog({ source, onMade, onClose }: CreateGroupDialog
       verb="Create"
       command={
         isReady
-          ? ['group', 'create', source.stream, name, '--from', place, '--scope', scope, ...ofTenant]
+          ? ['group', 'create', source.stream, name, '--from', position, '--scope', scope, ...tenantArgs]
           : undefined
       }
       isReady={isReady}
-      act={create}
+      mutation={create}
       onRun={() => {
-        const start = place && startOf(place);
+        const start = position && startOf(position);
         if (!start) return;
-        create.run({ stream: { ...source }, group: name, start, scope: SCOPES[scope] }, (answer) => {
-          if (answer.existed && answer.group !== undefined) setKnown(answer.group);
-          else onMade(name);
+        create.run({ stream: { ...source }, group: name, start, scope: SCOPES[scope] }, (response) => {
+          if (response.existed && response.group !== undefined) setExisting(response.group);
+          else onCreated(name);
         });
       }}
       onClose={onClose}
@@ -70,12 +70,12 @@ export function CreateGroupDialog({ source, onMade, onClose }: CreateGroupDialog
         label="Name"
         hint="Members join the group by this name. Allowed characters: a-z A-Z 0-9 . _ -"
         error={nameError(name)}
-        isFirst
+        hasInitialFocus
         isRequired
         value={name}
         onChange={setName}
       />
-      <FromField from={from} places={GROUP_PLACES} onChange={setFrom} />
+      <FromField from={from} presets={GROUP_START_PRESETS} onChange={setFrom} />
       <ChoiceField
         label="Scope"
         hint={
@@ -84,7 +84,7 @@ export function CreateGroupDialog({ source, onMade, onClose }: CreateGroupDialog
             : 'Each region has its own independent group, which processes all events. This creates the group in the current region.'
         }
         value={scope}
-        choices={(Object.keys(SCOPES) as Scope[]).map((one) => [one, scopeText(SCOPES[one])])}
+        choices={(Object.keys(SCOPES) as Scope[]).map((entry) => [entry, scopeText(SCOPES[entry])])}
         onChange={setScope}
       />
     </ActionDialog>

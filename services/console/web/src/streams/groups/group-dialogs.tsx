@@ -1,44 +1,44 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import { type Group, GroupService, type ResetGroupResponse } from '../../gen/meridian/v1/groups_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { CommandLine } from '../../ui/command-line';
 import { Dialog } from '../../ui/dialog';
 import { FromField } from '../events/from-field';
-import type { Source } from '../events/reading';
-import { useTenantWords } from '../tenants';
-import { GROUP_PLACES } from './group-places';
-import { fixed, kindOf, resetSaid, startOf, undoWords, whoText } from './groups';
+import type { StreamRef } from '../events/reading';
+import { useTenantArgs } from '../tenants';
+import { GROUP_START_PRESETS } from './group-places';
+import { describeReset, formatMemberCount, kindOf, startOf, toAbsolutePosition, undoArgs } from './groups';
 
 interface GroupDialogProps {
-  source: Source;
+  source: StreamRef;
   group: Group;
   onClose: () => void;
 }
 
-/** What a reset would do. */
-interface Plan {
-  /** As the command has it. */
+/** The result of a dry run. */
+interface ResetPreview {
+  /** The target position in CLI syntax. */
   to: string;
   answer: ResetGroupResponse;
 }
 
-/** Sends a group elsewhere: first it says what that does, and then it asks. */
+/** Resets a group's position, after a preview and a confirmation. */
 export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
   const { stream } = source;
   const name = group.group;
-  const look = useAct(GroupService.method.resetGroup);
-  const reset = useAct(GroupService.method.resetGroup);
+  const preview = useRpcMutation(GroupService.method.resetGroup);
+  const reset = useRpcMutation(GroupService.method.resetGroup);
   const [from, setFrom] = useState('start');
-  const [plan, setPlan] = useState<Plan>();
+  const [plan, setPlan] = useState<ResetPreview>();
   const [isDone, setIsDone] = useState(false);
-  const ofTenant = useTenantWords(source.tenant);
-  const to = fixed(from, Date.now());
+  const tenantArgs = useTenantArgs(source.tenant);
+  const to = toAbsolutePosition(from, Date.now());
   const kind = kindOf(group);
-  const asked = { stream: { ...source }, group: name };
+  const requested = { stream: { ...source }, group: name };
 
   if (plan !== undefined && isDone) {
-    const undo = undoWords(stream, group, plan.answer.before);
+    const undo = undoArgs(stream, group, plan.answer.before);
     return (
       <Dialog key="done" title={`${name} was reset`} onClose={onClose}>
         <div className="stack">
@@ -48,8 +48,8 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
           </p>
           {undo !== undefined && (
             <div className="stack tight">
-              <p className="fine">To undo the reset, run:</p>
-              <CommandLine words={[...undo, ...ofTenant]} />
+              <p className="muted">To undo the reset, run:</p>
+              <CommandLine words={[...undo, ...tenantArgs]} />
             </div>
           )}
           <footer className="dialog-foot">
@@ -67,22 +67,22 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
         key="sure"
         title={`Reset ${name}?`}
         verb="Reset"
-        command={[kind, 'reset', stream, name, '--to', plan.to, ...ofTenant]}
+        command={[kind, 'reset', stream, name, '--to', plan.to, ...tenantArgs]}
         isReady={group.members.length === 0}
-        act={reset}
+        mutation={reset}
         onRun={() => {
-          // What was said is what happens, whatever was published meanwhile.
+          // Use the previewed cursor, so that events published since then do not change the result.
           const { after } = plan.answer;
-          const place =
+          const position =
             after.length > 0 ? { from: { case: 'cursor', value: after } as const } : startOf(plan.to);
-          if (place !== undefined) reset.run({ ...asked, to: place }, () => setIsDone(true));
+          if (position !== undefined) reset.run({ ...requested, to: position }, () => setIsDone(true));
         }}
         onClose={onClose}
       >
-        {resetSaid(name, plan.answer).map((text) => (
+        {describeReset(name, plan.answer).map((text) => (
           <p key={text}>{text}</p>
         ))}
-        <InUse group={group} />
+        <InUseWarning group={group} />
       </ActionDialog>
     );
   }
@@ -92,43 +92,44 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
       title={`Reset ${name}`}
       verb="Preview reset"
       command={
-        to === undefined ? undefined : [kind, 'reset', stream, name, '--to', to, '--dry-run', ...ofTenant]
+        to === undefined ? undefined : [kind, 'reset', stream, name, '--to', to, '--dry-run', ...tenantArgs]
       }
       isReady={to !== undefined}
-      act={look}
+      mutation={preview}
       onRun={() => {
-        const place = to && startOf(to);
-        if (!place) return;
-        look.run({ ...asked, to: place, dryRun: true }, (answer) => setPlan({ to, answer }));
+        const position = to && startOf(to);
+        if (!position) return;
+        preview.run({ ...requested, to: position, dryRun: true }, (response) =>
+          setPlan({ to, answer: response }),
+        );
       }}
       onClose={onClose}
     >
       <p>Choose a new position for the {kind}. Nothing changes until you confirm the preview.</p>
-      <FromField from={from} places={GROUP_PLACES} onChange={setFrom} />
-      <InUse group={group} />
+      <FromField from={from} presets={GROUP_START_PRESETS} onChange={setFrom} />
+      <InUseWarning group={group} />
     </ActionDialog>
   );
 }
 
-/** Forgets a group. */
 export function DeleteGroupDialog({
   source,
   group,
   onDeleted,
   onClose,
 }: GroupDialogProps & { onDeleted: () => void }) {
-  const remove = useAct(GroupService.method.deleteGroup);
-  const ofTenant = useTenantWords(source.tenant);
+  const remove = useRpcMutation(GroupService.method.deleteGroup);
+  const tenantArgs = useTenantArgs(source.tenant);
   const name = group.group;
   const kind = kindOf(group);
   return (
     <ActionDialog
       title={`Delete ${name}`}
       verb="Delete"
-      command={[kind, 'delete', source.stream, name, ...ofTenant]}
+      command={[kind, 'delete', source.stream, name, ...tenantArgs]}
       confirm={name}
       isReady={group.members.length === 0}
-      act={remove}
+      mutation={remove}
       onRun={() => remove.run({ stream: { ...source }, group: name }, onDeleted)}
       onClose={onClose}
     >
@@ -143,17 +144,17 @@ export function DeleteGroupDialog({
           group is recreated and starts at the earliest event.
         </p>
       )}
-      <InUse group={group} />
+      <InUseWarning group={group} />
     </ActionDialog>
   );
 }
 
-/** Why it would be refused now. */
-function InUse({ group }: { group: Group }) {
+/** Warns that the request will be rejected while the group has members. */
+function InUseWarning({ group }: { group: Group }) {
   if (group.members.length === 0) return null;
   return (
     <p className="wrong">
-      Still in use by {whoText(group)}. Stop them and wait until they disappear from the list.
+      Still in use by {formatMemberCount(group)}. Stop them and wait until they disappear from the list.
     </p>
   );
 }

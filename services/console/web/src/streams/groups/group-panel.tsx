@@ -1,60 +1,59 @@
-import { useMay } from '../../api/permissions';
+import { useHasPermission } from '../../api/permissions';
 import { type Group, type GroupPartition, GroupScope } from '../../gen/meridian/v1/groups_pb';
-import { span } from '../../text/human';
+import { formatDuration } from '../../text/human';
 import { CommandLine } from '../../ui/command-line';
 import { type Column, DataTable } from '../../ui/data-table';
-import { Facts } from '../../ui/facts';
-import { OldNote } from '../../ui/old-note';
-import { Empty, Panel } from '../../ui/page';
-import { State } from '../../ui/state';
+import { DescriptionList } from '../../ui/facts';
+import { StaleDataNotice } from '../../ui/old-note';
+import { EmptyState, Panel } from '../../ui/page';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import type { Source } from '../events/reading';
-import { plain } from '../events/text';
-import { useTenantWords } from '../tenants';
+import type { StreamRef } from '../events/reading';
+import { escapeInvisible } from '../events/text';
+import { useTenantArgs } from '../tenants';
 import { DeleteGroupDialog, ResetGroupDialog } from './group-dialogs';
 import {
-  behindText,
-  goneText,
-  idle,
+  describeCatchUp,
+  formatConsumerLag,
+  formatOldestAge,
   kindOf,
   type MemberRow,
   memberRows,
   rangesText,
   scopeText,
-  waitsText,
+  unassignedPartitions,
 } from './groups';
 import type { GroupAction } from './groups-search';
 import { QueueSettingsDialog, RedriveDialog } from './queue-dialogs';
-import { QueueTold } from './queue-told';
-import { QueueWhy } from './queue-why';
+import { QueueDetails } from './queue-told';
+import { QueueEventLookup } from './queue-why';
 import { useGroup } from './use-groups';
 
 interface GroupPanelProps {
-  source: Source;
+  source: StreamRef;
   name: string;
   action: GroupAction | undefined;
   onAction: (action: GroupAction | undefined) => void;
-  /** Of a queue: the event that is asked about. */
+  /** For a queue, the position of the event to look up. */
   event: string | undefined;
   onEvent: (event: string | undefined) => void;
-  /** It is to be seen no more. */
   onClose: () => void;
 }
 
-/** One group: who shares the work, and how far each partition is; of a work queue what is under way. */
+/** Shows a group's members and lag per partition, or a work queue's progress. */
 export function GroupPanel(props: GroupPanelProps) {
   const { source, name, action, onAction, event, onEvent, onClose } = props;
-  const reading = useGroup(source, name);
-  const ofTenant = useTenantWords(source.tenant);
-  const mayChange = useMay('consume', `${source.tenant}/${source.stream}@${name}`);
-  const group = reading.data?.group;
+  const query = useGroup(source, name);
+  const tenantArgs = useTenantArgs(source.tenant);
+  const canChange = useHasPermission('consume', `${source.tenant}/${source.stream}@${name}`);
+  const group = query.data?.group;
   const close = () => onAction(undefined);
   return (
     <Panel
       title={name}
-      beside={
+      headerExtra={
         <span className="row">
-          {group !== undefined && mayChange && (
+          {group !== undefined && canChange && (
             <>
               {group.queue !== undefined && (
                 <>
@@ -80,45 +79,45 @@ export function GroupPanel(props: GroupPanelProps) {
         </span>
       }
     >
-      <OldNote reading={reading} />
-      {group === undefined && reading.isLoading && <p role="status">Loading…</p>}
+      <StaleDataNotice query={query} />
+      {group === undefined && query.isLoading && <p role="status">Loading…</p>}
       {group !== undefined &&
         (group.queue === undefined ? (
-          <Told group={group} />
+          <GroupDetails group={group} />
         ) : (
           <>
-            <QueueTold tenant={source.tenant} group={group} settings={group.queue} />
-            <QueueWhy source={source} queue={name} asked={event} onAsk={onEvent} />
+            <QueueDetails tenant={source.tenant} group={group} settings={group.queue} />
+            <QueueEventLookup source={source} queue={name} requested={event} onQueryChange={onEvent} />
           </>
         ))}
-      <CommandLine words={[kindOf(group), 'describe', source.stream, name, ...ofTenant]} />
-      {group !== undefined && mayChange && action === 'reset-group' && (
+      <CommandLine words={[kindOf(group), 'describe', source.stream, name, ...tenantArgs]} />
+      {group !== undefined && canChange && action === 'reset-group' && (
         <ResetGroupDialog source={source} group={group} onClose={close} />
       )}
-      {group !== undefined && mayChange && action === 'delete-group' && (
+      {group !== undefined && canChange && action === 'delete-group' && (
         <DeleteGroupDialog source={source} group={group} onDeleted={onClose} onClose={close} />
       )}
-      {group?.queue !== undefined && mayChange && action === 'queue-settings' && (
+      {group?.queue !== undefined && canChange && action === 'queue-settings' && (
         <QueueSettingsDialog source={source} name={name} settings={group.queue} onClose={close} />
       )}
-      {group?.queue !== undefined && mayChange && action === 'redrive' && (
+      {group?.queue !== undefined && canChange && action === 'redrive' && (
         <RedriveDialog source={source} name={name} onClose={close} />
       )}
     </Panel>
   );
 }
 
-function Told({ group }: { group: Group }) {
+function GroupDetails({ group }: { group: Group }) {
   const { scope, activeRegion, lag, members, partitions, createdMs, committedMs } = group;
-  const free = idle(partitions);
-  const gone = lag && goneText(lag);
+  const free = unassignedPartitions(partitions);
+  const catchUp = lag && describeCatchUp(lag);
   return (
     <>
-      <Facts
+      <DescriptionList
         rows={[
-          ['Consumer lag', lag && behindText(lag)],
-          ['Oldest pending event', lag && lag.events > 0n && waitsText(lag)],
-          ['Catch-up estimate', gone && <State tone={gone.tone}>{gone.text}</State>],
+          ['Consumer lag', lag && formatConsumerLag(lag)],
+          ['Oldest pending event', lag && lag.events > 0n && formatOldestAge(lag)],
+          ['Catch-up estimate', catchUp && <StatusBadge tone={catchUp.tone}>{catchUp.text}</StatusBadge>],
           ['Scope', scopeText(scope)],
           ['Active region', scope === GroupScope.GLOBAL && activeRegion],
           ['Created', <Time key="created" at={createdMs} />],
@@ -127,7 +126,7 @@ function Told({ group }: { group: Group }) {
       />
       <h3>Members</h3>
       {members.length === 0 ? (
-        <Empty>No active members.</Empty>
+        <EmptyState>No active members.</EmptyState>
       ) : (
         <DataTable label="Members" columns={MEMBERS} rows={memberRows(group)} rowKey={({ id }) => id} />
       )}
@@ -146,14 +145,14 @@ function Told({ group }: { group: Group }) {
 }
 
 const MEMBERS: Column<MemberRow>[] = [
-  { id: 'name', header: 'Member', cell: ({ id, name }) => <bdi title={id}>{plain(name)}</bdi> },
-  { id: 'host', header: 'Host', cell: ({ host }) => <bdi>{host === '' ? '–' : plain(host)}</bdi> },
+  { id: 'name', header: 'Member', cell: ({ id, name }) => <bdi title={id}>{escapeInvisible(name)}</bdi> },
+  { id: 'host', header: 'Host', cell: ({ host }) => <bdi>{host === '' ? '–' : escapeInvisible(host)}</bdi> },
   { id: 'partitions', header: 'Partitions', cell: ({ partitions }) => partitions },
   {
     id: 'heard',
     header: 'Last seen',
     numeric: true,
-    cell: ({ silentMs }) => `${span(silentMs)} ago`,
+    cell: ({ silentMs }) => `${formatDuration(silentMs)} ago`,
   },
 ];
 
@@ -170,17 +169,23 @@ function partitionColumns(group: Group): Column<GroupPartition>[] {
     {
       id: 'member',
       header: 'Member',
-      cell: ({ member }) => (member === '' ? 'unassigned' : <bdi>{plain(names.get(member) ?? member)}</bdi>),
+      cell: ({ member }) =>
+        member === '' ? 'unassigned' : <bdi>{escapeInvisible(names.get(member) ?? member)}</bdi>,
     },
-    { id: 'behind', header: 'Consumer lag', numeric: true, cell: ({ lag }) => lag && behindText(lag) },
-    { id: 'waits', header: 'Oldest pending event', numeric: true, cell: ({ lag }) => lag && waitsText(lag) },
+    { id: 'behind', header: 'Consumer lag', numeric: true, cell: ({ lag }) => lag && formatConsumerLag(lag) },
+    {
+      id: 'waits',
+      header: 'Oldest pending event',
+      numeric: true,
+      cell: ({ lag }) => lag && formatOldestAge(lag),
+    },
     {
       id: 'gone',
       header: 'Catch-up estimate',
       cell: ({ lag }) => {
         if (lag === undefined) return null;
-        const { tone, text } = goneText(lag);
-        return <State tone={tone}>{text}</State>;
+        const { tone, text } = describeCatchUp(lag);
+        return <StatusBadge tone={tone}>{text}</StatusBadge>;
       },
     },
   ];

@@ -1,7 +1,7 @@
-import type { NamedPlace } from '../events/from-field';
+import type { StartPreset } from '../events/from-field';
 
-/** Where a group can go on, as its dialogs offer it. */
-export const GROUP_PLACES: readonly NamedPlace[] = [
+/** The start positions offered by the group dialogs. */
+export const GROUP_START_PRESETS: readonly StartPreset[] = [
   ['start', 'Earliest event'],
   ['end', 'Now (skip existing events)'],
   ['-1h', '1 hour ago'],

@@ -1,34 +1,35 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { type ReactNode, useMemo } from 'react';
-import { useMay } from '../../api/permissions';
+import { useHasPermission } from '../../api/permissions';
 import { useTopology } from '../../cluster/use-topology';
 import type { Group, GroupLag, GroupSummary } from '../../gen/meridian/v1/groups_pb';
-import { count, counted } from '../../text/human';
+import { formatCount, pluralise } from '../../text/human';
 import { CommandLine } from '../../ui/command-line';
 import { type Column, DataTable } from '../../ui/data-table';
-import { OldNote } from '../../ui/old-note';
-import { Empty, Panel } from '../../ui/page';
-import { State } from '../../ui/state';
+import { StaleDataNotice } from '../../ui/old-note';
+import { EmptyState, Panel } from '../../ui/page';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import type { Source } from '../events/reading';
+import type { StreamRef } from '../events/reading';
 import { parseStream } from '../search';
 import { StreamFrame } from '../stream-frame';
-import { SYSTEM, useTenantWords } from '../tenants';
+import { SYSTEM_TENANT, useTenantArgs } from '../tenants';
 import { CreateGroupDialog } from './create-group-dialog';
 import { GroupPanel } from './group-panel';
-import { behindText, goneText, scopeText, waitsText } from './groups';
+import { describeCatchUp, formatConsumerLag, formatOldestAge, scopeText } from './groups';
 import { type GroupAction, groupAction } from './groups-search';
 import { CreateQueueDialog } from './queue-dialogs';
 import { useGroup, useGroups } from './use-groups';
 
 const route = getRouteApi('/streams/$tenant/$stream/groups');
 
-/** The consumer groups and work queues of a stream, and how far each is. */
+/** Lists a stream's consumer groups and work queues, with their lag. */
 export function GroupsPage() {
   const source = route.useParams();
   const { do: action, group, event } = route.useSearch();
   const navigate = route.useNavigate();
-  const act = (to: GroupAction | undefined) => void navigate({ search: (before) => ({ ...before, do: to }) });
+  const mutation = (to: GroupAction | undefined) =>
+    void navigate({ search: (before) => ({ ...before, do: to }) });
   const show = (name: string | undefined) =>
     void navigate({ search: (before) => ({ ...before, do: undefined, group: name, event: undefined }) });
   return (
@@ -39,14 +40,14 @@ export function GroupsPage() {
     >
       {() => (
         <>
-          <GroupsPanel source={source} onShow={show} onCreate={act} />
+          <GroupsPanel source={source} onShow={show} onCreate={mutation} />
           {group !== undefined && (
             <GroupPanel
               key={group}
               source={source}
               name={group}
               action={groupAction(action)}
-              onAction={act}
+              onAction={mutation}
               event={event}
               onEvent={(to) =>
                 void navigate({ search: (before) => ({ ...before, event: to }), replace: true })
@@ -55,10 +56,10 @@ export function GroupsPage() {
             />
           )}
           {action === 'create-group' && (
-            <CreateGroupDialog source={source} onMade={show} onClose={() => act(undefined)} />
+            <CreateGroupDialog source={source} onCreated={show} onClose={() => mutation(undefined)} />
           )}
           {action === 'create-queue' && (
-            <CreateQueue source={source} onMade={show} onClose={() => act(undefined)} />
+            <CreateQueue source={source} onCreated={show} onClose={() => mutation(undefined)} />
           )}
         </>
       )}
@@ -67,21 +68,21 @@ export function GroupsPage() {
 }
 
 interface CreateQueueProps {
-  source: Source;
-  onMade: (queue: string) => void;
+  source: StreamRef;
+  onCreated: (queue: string) => void;
   onClose: () => void;
 }
 
-/** Only once it is known which names are taken. */
-function CreateQueue({ source, onMade, onClose }: CreateQueueProps) {
+/** Opens the dialog only after the existing names have loaded. */
+function CreateQueue({ source, onCreated, onClose }: CreateQueueProps) {
   const { data } = useGroups(source);
   if (data === undefined) return null;
   const taken = data.map(({ group }) => group);
-  return <CreateQueueDialog source={source} taken={taken} onMade={onMade} onClose={onClose} />;
+  return <CreateQueueDialog source={source} taken={taken} onCreated={onCreated} onClose={onClose} />;
 }
 
 interface GroupsPanelProps {
-  source: Source;
+  source: StreamRef;
   onShow: (group: string) => void;
   onCreate: (action: GroupAction) => void;
 }
@@ -90,21 +91,21 @@ function GroupsPanel({ source, onShow, onCreate }: GroupsPanelProps) {
   const { tenant, stream } = source;
   const { sort } = route.useSearch();
   const navigate = route.useNavigate();
-  const reading = useGroups(source);
-  const ofTenant = useTenantWords(tenant);
-  const mayCreate = useMay('consume', `${tenant}/${stream}`);
-  const columns = useMemo(() => columnsOf({ tenant, stream }, onShow), [tenant, stream, onShow]);
-  const { data } = reading;
+  const query = useGroups(source);
+  const tenantArgs = useTenantArgs(tenant);
+  const canCreate = useHasPermission('consume', `${tenant}/${stream}`);
+  const columns = useMemo(() => buildColumns({ tenant, stream }, onShow), [tenant, stream, onShow]);
+  const { data } = query;
   return (
     <Panel
       title="Consumer groups"
-      beside={
-        mayCreate && (
+      headerExtra={
+        canCreate && (
           <span className="row">
             <button type="button" onClick={() => onCreate('create-group')}>
               Create group…
             </button>
-            {tenant !== SYSTEM && (
+            {tenant !== SYSTEM_TENANT && (
               <button type="button" onClick={() => onCreate('create-queue')}>
                 Create queue…
               </button>
@@ -113,13 +114,13 @@ function GroupsPanel({ source, onShow, onCreate }: GroupsPanelProps) {
         )
       }
     >
-      <Whose />
-      <OldNote reading={reading} />
-      {reading.isLoading && <p role="status">Loading…</p>}
+      <ScopeNote />
+      <StaleDataNotice query={query} />
+      {query.isLoading && <p role="status">Loading…</p>}
       {data?.length === 0 && (
-        <Empty>
+        <EmptyState>
           This stream has no consumer groups. A group is created automatically when its first member joins.
-        </Empty>
+        </EmptyState>
       )}
       {data !== undefined && data.length > 0 && (
         <DataTable
@@ -128,35 +129,39 @@ function GroupsPanel({ source, onShow, onCreate }: GroupsPanelProps) {
           rows={data}
           rowKey={({ group }) => group}
           sort={sort}
-          given="group"
+          defaultSort="group"
           onSort={(to) => void navigate({ search: (before) => ({ ...before, sort: to }), replace: true })}
         />
       )}
-      <CommandLine words={['group', 'list', stream, ...ofTenant]} />
+      <CommandLine words={['group', 'list', stream, ...tenantArgs]} />
     </Panel>
   );
 }
 
-/** Which groups a node can tell of, where there are several regions. */
-function Whose() {
+/** In a multi-region cluster, explains which groups this node can list. */
+function ScopeNote() {
   const { data } = useTopology();
   if (data === undefined || data.regions.length < 2) return null;
   return (
-    <p className="fine">
+    <p className="muted">
       Showing global groups and the groups in region {data.region}. For another region's groups, open the
       console there.
     </p>
   );
 }
 
-function columnsOf(source: Source, onShow: (group: string) => void): Column<GroupSummary>[] {
-  const ofGroup = (id: string, header: string, tell: (group: Group) => ReactNode): Column<GroupSummary> => ({
+function buildColumns(source: StreamRef, onShow: (group: string) => void): Column<GroupSummary>[] {
+  const groupColumn = (
+    id: string,
+    header: string,
+    render: (group: Group) => ReactNode,
+  ): Column<GroupSummary> => ({
     id,
     header,
-    cell: ({ group }) => <OfGroup source={source} group={group} tell={tell} />,
+    cell: ({ group }) => <GroupCell source={source} group={group} render={render} />,
   });
-  const ofLag = (id: string, header: string, tell: (lag: GroupLag) => ReactNode) =>
-    ofGroup(id, header, ({ lag }) => lag && tell(lag));
+  const lagColumn = (id: string, header: string, render: (lag: GroupLag) => ReactNode) =>
+    groupColumn(id, header, ({ lag }) => lag && render(lag));
   return [
     {
       id: 'group',
@@ -174,21 +179,21 @@ function columnsOf(source: Source, onShow: (group: string) => void): Column<Grou
       numeric: true,
       width: '6rem',
       sortBy: ({ members }) => members,
-      // Workers are no members that last: only the queue knows who has events.
+      // Workers are not persistent members, so only the queue's details list them.
       cell: ({ group, isQueue, members }) =>
         isQueue ? (
-          <OfGroup source={source} group={group} tell={(queue) => count(queue.members.length)} />
+          <GroupCell source={source} group={group} render={(queue) => formatCount(queue.members.length)} />
         ) : (
-          count(members)
+          formatCount(members)
         ),
     },
-    ofLag('behind', 'Consumer lag', behindText),
-    ofLag('waits', 'Oldest pending event', waitsText),
-    ofGroup('gone', 'Catch-up estimate', ({ lag, queueCounts }) => {
+    lagColumn('behind', 'Consumer lag', formatConsumerLag),
+    lagColumn('waits', 'Oldest pending event', formatOldestAge),
+    groupColumn('gone', 'Catch-up estimate', ({ lag, queueCounts }) => {
       const dead = queueCounts?.dead ?? 0n;
-      if (dead > 0n) return <State tone="bad">{counted(dead, 'dead letter')}</State>;
-      const gone = lag && goneText(lag);
-      return gone && <State tone={gone.tone}>{gone.text}</State>;
+      if (dead > 0n) return <StatusBadge tone="bad">{pluralise(dead, 'dead letter')}</StatusBadge>;
+      const catchUp = lag && describeCatchUp(lag);
+      return catchUp && <StatusBadge tone={catchUp.tone}>{catchUp.text}</StatusBadge>;
     }),
     {
       id: 'scope',
@@ -196,22 +201,22 @@ function columnsOf(source: Source, onShow: (group: string) => void): Column<Grou
       sortBy: ({ scope, isQueue }) => (isQueue ? -1 : scope),
       cell: ({ scope, isQueue }) => (isQueue ? 'work queue' : scopeText(scope)),
     },
-    ofGroup('committed', 'Last commit', ({ committedMs, queue }) => {
+    groupColumn('committed', 'Last commit', ({ committedMs, queue }) => {
       if (queue !== undefined) return '–';
       return committedMs === 0n ? 'never' : <Time at={committedMs} />;
     }),
   ];
 }
 
-interface OfGroupProps {
-  source: Source;
+interface GroupCellProps {
+  source: StreamRef;
   group: string;
-  tell: (group: Group) => ReactNode;
+  render: (group: Group) => ReactNode;
 }
 
-/** What the list does not say of a group. Only rows in sight ask for it. */
-function OfGroup({ source, group: name, tell }: OfGroupProps) {
-  const { data, trouble } = useGroup(source, name);
-  if (data?.group !== undefined) return tell(data.group);
-  return trouble === undefined ? '…' : <span title={trouble.message}>–</span>;
+/** A cell that needs the group's details. Only visible rows fetch them. */
+function GroupCell({ source, group: name, render }: GroupCellProps) {
+  const { data, apiError } = useGroup(source, name);
+  if (data?.group !== undefined) return render(data.group);
+  return apiError === undefined ? '…' : <span title={apiError.message}>–</span>;
 }

@@ -1,9 +1,9 @@
-// What the address of a stream's groups says.
+// URL search parameters of a stream's Groups page.
 
-import { choice, text } from '../../text/address';
+import { enumParam, textParam } from '../../text/address';
 import { parseStream, type StreamAction } from '../search';
 
-/** What can be done with groups and queues; all but to create one with the one that is shown. */
+/** The group and queue dialogs. Except for the create dialogs, they apply to the selected group. */
 export type GroupAction = (typeof ACTIONS)[number];
 
 const ACTIONS = [
@@ -17,9 +17,9 @@ const ACTIONS = [
 
 export interface GroupsSearch {
   do?: StreamAction | GroupAction | undefined;
-  /** The group that is shown whole. */
+  /** The group whose details are shown. */
   group?: string | undefined;
-  /** The event that is asked about, where that is a queue. */
+  /** For a queue, the position of the event to look up. */
   event?: string | undefined;
   sort?: string | undefined;
 }
@@ -27,12 +27,12 @@ export interface GroupsSearch {
 export function parseGroups(search: Record<string, unknown>): GroupsSearch {
   return {
     do: parseStream(search).do ?? groupAction(search.do),
-    group: text(search.group),
-    event: text(search.event),
-    sort: text(search.sort),
+    group: textParam(search.group),
+    event: textParam(search.event),
+    sort: textParam(search.sort),
   };
 }
 
 export function groupAction(action: unknown): GroupAction | undefined {
-  return choice(action, ACTIONS);
+  return enumParam(action, ACTIONS);
 }

@@ -3,33 +3,33 @@ import { expect, test } from 'vitest';
 import { GroupSchema } from '../../gen/meridian/v1/groups_pb';
 import { QueueSettingsSchema } from '../../gen/meridian/v1/queues_pb';
 import {
-  behindText,
-  fixed,
-  goneText,
-  idle,
+  describeCatchUp,
+  describeReset,
+  formatConsumerLag,
+  formatMemberCount,
+  formatOldestAge,
   kindOf,
   memberRows,
   rangesText,
-  resetSaid,
   startOf,
-  undoWords,
-  waitsText,
-  whoText,
+  toAbsolutePosition,
+  unassignedPartitions,
+  undoArgs,
 } from './groups';
 
 const NONE = { events: 0n, bytes: 0n, oldestMs: 0n, goneInMs: undefined };
 const SOME = { events: 1200n, bytes: 1_572_864n, oldestMs: 150_000n, goneInMs: undefined };
 
-test('a lag is told in events, bytes and time, and when it will be gone', () => {
-  expect([behindText(SOME), waitsText(SOME)]).toEqual(['1,200 events, 1.5 MiB', '2 min 30 s']);
-  expect(goneText(SOME)).toEqual({ tone: 'unknown', text: 'no estimate' });
-  expect(goneText({ ...SOME, goneInMs: 40_000n })).toEqual({ tone: 'busy', text: 'in 40 s' });
-  expect([behindText(NONE), waitsText(NONE)]).toEqual(['0 events', '–']);
-  // What waits no more is gone, whatever the rate was.
-  expect(goneText({ ...NONE, goneInMs: 5n }).tone).toBe('good');
+test('formats lag as events, bytes, age and catch-up time', () => {
+  expect([formatConsumerLag(SOME), formatOldestAge(SOME)]).toEqual(['1,200 events, 1.5 MiB', '2 min 30 s']);
+  expect(describeCatchUp(SOME)).toEqual({ tone: 'unknown', text: 'no estimate' });
+  expect(describeCatchUp({ ...SOME, goneInMs: 40_000n })).toEqual({ tone: 'busy', text: 'in 40 s' });
+  expect([formatConsumerLag(NONE), formatOldestAge(NONE)]).toEqual(['0 events', '–']);
+  // A group with no backlog is up to date, whatever the estimate.
+  expect(describeCatchUp({ ...NONE, goneInMs: 5n }).tone).toBe('good');
 });
 
-test('members are told by the name that people know, with what they have', () => {
+test('lists members by display name with their partitions', () => {
   const group = create(GroupSchema, {
     members: [
       { member: 'c3', host: '', silentMs: 5n },
@@ -43,24 +43,24 @@ test('members are told by the name that people know, with what they have', () =>
     ['c3', 'none'],
     ['pod-b', '0 to 3'],
   ]);
-  expect(idle(group.partitions)).toEqual([5]);
+  expect(unassignedPartitions(group.partitions)).toEqual([5]);
   expect(rangesText([7, 1, 0, 1023, 3, 4, 5])).toBe('0, 1, 3 to 5, 7, 1,023');
 });
 
-test('a reset is told in plain words', () => {
-  expect(resetSaid('billing', { again: 1200n, skipped: 0n })).toEqual([
+test('describes the effect of a reset', () => {
+  expect(describeReset('billing', { again: 1200n, skipped: 0n })).toEqual([
     '1,200 events that billing has already processed will be redelivered.',
   ]);
-  expect(resetSaid('billing', { again: 2n, skipped: 1n })[1]).toBe(
+  expect(describeReset('billing', { again: 2n, skipped: 1n })[1]).toBe(
     '1 event that billing has not processed will be skipped.',
   );
-  expect(resetSaid('billing', { again: 0n, skipped: 0n })[0]).toMatch(/^No effect/);
+  expect(describeReset('billing', { again: 0n, skipped: 0n })[0]).toMatch(/^No effect/);
 });
 
-test('a place is the same in the call and in its command, whenever that is run', () => {
+test('converts relative positions to absolute ones', () => {
   const now = Date.UTC(2026, 0, 2);
-  expect(fixed('-1d', now)).toBe('2026-01-01T00:00:00.000Z');
-  expect([fixed(' end ', now), fixed('tomorrow', now)]).toEqual(['end', undefined]);
+  expect(toAbsolutePosition('-1d', now)).toBe('2026-01-01T00:00:00.000Z');
+  expect([toAbsolutePosition(' end ', now), toAbsolutePosition('tomorrow', now)]).toEqual(['end', undefined]);
   expect(startOf('2026-01-01T00:00:00.000Z')?.from).toEqual({
     case: 'timeMs',
     value: BigInt(Date.UTC(2026, 0, 1)),
@@ -70,20 +70,20 @@ test('a place is the same in the call and in its command, whenever that is run',
   expect(startOf('nonsense')).toBeUndefined();
 });
 
-test('the position before a reset leads back', () => {
+test('the undo command restores the previous position', () => {
   const before = new Uint8Array(24).fill(7).with(0, 0);
   const group = create(GroupSchema, { group: 'billing' });
-  const words = undoWords('orders', group, before);
-  expect(words?.slice(0, 5)).toEqual(['group', 'reset', 'orders', 'billing', '--to']);
-  expect(startOf(words?.at(-1) ?? '')?.from).toEqual({ case: 'cursor', value: before });
-  expect(undoWords('orders', group, new Uint8Array())).toBeUndefined();
+  const args = undoArgs('orders', group, before);
+  expect(args?.slice(0, 5)).toEqual(['group', 'reset', 'orders', 'billing', '--to']);
+  expect(startOf(args?.at(-1) ?? '')?.from).toEqual({ case: 'cursor', value: before });
+  expect(undoArgs('orders', group, new Uint8Array())).toBeUndefined();
 });
 
-test('a queue is told as one, though it is a group', () => {
+test('uses queue terms for a queue', () => {
   const members = [{ member: 'a' }, { member: 'b' }];
   const group = create(GroupSchema, { group: 'mails', members });
   const queue = create(GroupSchema, { group: 'mails', members, queue: create(QueueSettingsSchema) });
   expect([kindOf(group), kindOf(queue)]).toEqual(['group', 'queue']);
-  expect([whoText(group), whoText(queue)]).toEqual(['2 members', '2 workers']);
-  expect(undoWords('orders', queue, new Uint8Array(24))?.slice(0, 2)).toEqual(['queue', 'reset']);
+  expect([formatMemberCount(group), formatMemberCount(queue)]).toEqual(['2 members', '2 workers']);
+  expect(undoArgs('orders', queue, new Uint8Array(24))?.slice(0, 2)).toEqual(['queue', 'reset']);
 });

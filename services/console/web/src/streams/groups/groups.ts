@@ -1,4 +1,4 @@
-// How far consumer groups are, in words, and where they can be sent.
+// Formats consumer group lag and membership, and converts reset positions.
 
 import type { MessageInitShape } from '@bufbuild/protobuf';
 import {
@@ -9,13 +9,13 @@ import {
   type GroupStartSchema,
   type ResetGroupResponse,
 } from '../../gen/meridian/v1/groups_pb';
-import { bytes, count, counted, span } from '../../text/human';
+import { formatBytes, formatCount, formatDuration, pluralise } from '../../text/human';
 import type { Tone } from '../../ui/state';
 import { cursorText, parseFrom } from '../events/from';
 
 export type Start = MessageInitShape<typeof GroupStartSchema>;
 
-/** `region` or `global`, as commands have it. */
+/** A group's scope in CLI syntax. */
 export type Scope = 'region' | 'global';
 
 export const SCOPES: Readonly<Record<Scope, GroupScope>> = {
@@ -27,38 +27,38 @@ export function scopeText(scope: GroupScope): string {
   return scope === GroupScope.GLOBAL ? 'global (shared by all regions)' : 'regional (one per region)';
 }
 
-/** What it is, as commands begin: a queue is a group too. */
+/** Returns the CLI noun for a group. The API represents queues as groups too. */
 export function kindOf(group: Pick<Group, 'queue'> | undefined): 'group' | 'queue' {
   return group?.queue === undefined ? 'group' : 'queue';
 }
 
-/** Who handles its events: `3 members`. */
-export function whoText(group: Pick<Group, 'queue' | 'members'>): string {
-  return counted(group.members.length, kindOf(group) === 'queue' ? 'worker' : 'member');
+/** For example `3 members` or `3 workers`. */
+export function formatMemberCount(group: Pick<Group, 'queue' | 'members'>): string {
+  return pluralise(group.members.length, kindOf(group) === 'queue' ? 'worker' : 'member');
 }
 
 type Lag = Pick<GroupLag, 'events' | 'bytes' | 'oldestMs' | 'goneInMs'>;
 
-/** How much waits: `1,200 events, 1.5 MiB`. */
-export function behindText({ events, bytes: size }: Lag): string {
-  return events === 0n ? '0 events' : `${counted(events, 'event')}, ${bytes(size)}`;
+/** For example `1,200 events, 1.5 MiB`. */
+export function formatConsumerLag({ events, bytes: size }: Lag): string {
+  return events === 0n ? '0 events' : `${pluralise(events, 'event')}, ${formatBytes(size)}`;
 }
 
-/** For how long the oldest of it has waited. */
-export function waitsText({ events, oldestMs }: Lag): string {
-  return events === 0n ? '–' : span(oldestMs);
+/** Formats the age of the oldest pending event. */
+export function formatOldestAge({ events, oldestMs }: Lag): string {
+  return events === 0n ? '–' : formatDuration(oldestMs);
 }
 
-/** When nothing will wait any more. */
-export function goneText({ events, goneInMs }: Lag): { tone: Tone; text: string } {
+/** Describes when the group is expected to catch up. */
+export function describeCatchUp({ events, goneInMs }: Lag): { tone: Tone; text: string } {
   if (events === 0n) return { tone: 'good', text: 'up to date' };
   if (goneInMs === undefined) return { tone: 'unknown', text: 'no estimate' };
-  return { tone: 'busy', text: `in ${span(goneInMs)}` };
+  return { tone: 'busy', text: `in ${formatDuration(goneInMs)}` };
 }
 
 export interface MemberRow {
   id: string;
-  /** What it is called, or else where it runs. */
+  /** The instance name, or else the host or member ID. */
   name: string;
   host: string;
   silentMs: bigint;
@@ -66,7 +66,7 @@ export interface MemberRow {
   partitions: string;
 }
 
-/** Who shares the work, by name. */
+/** Returns one row per member, sorted by name. */
 export function memberRows({ members, partitions }: Pick<Group, 'members' | 'partitions'>): MemberRow[] {
   const held = new Map<string, number[]>();
   for (const { member, partition } of partitions) {
@@ -91,30 +91,36 @@ export function rangesText(numbers: readonly number[]): string {
     if (range !== undefined && range[1] === number - 1) range[1] = number;
     else ranges.push([number, number]);
   }
-  const said = ranges.map(([first, last]) => {
-    if (first === last) return count(first);
-    return last - first === 1 ? `${count(first)}, ${count(last)}` : `${count(first)} to ${count(last)}`;
+  const description = ranges.map(([first, last]) => {
+    if (first === last) return formatCount(first);
+    return last - first === 1
+      ? `${formatCount(first)}, ${formatCount(last)}`
+      : `${formatCount(first)} to ${formatCount(last)}`;
   });
-  return said.length === 0 ? 'none' : said.join(', ');
+  return description.length === 0 ? 'none' : description.join(', ');
 }
 
-/** Partitions that nobody has, though somebody could. */
-export function idle(partitions: readonly Pick<GroupPartition, 'member' | 'partition'>[]): number[] {
+export function unassignedPartitions(
+  partitions: readonly Pick<GroupPartition, 'member' | 'partition'>[],
+): number[] {
   return partitions.filter(({ member }) => member === '').map(({ partition }) => partition);
 }
 
-/** The same place whenever it is asked for: what is so long ago becomes a time. Undefined: it names no place. */
-export function fixed(from: string, now: number): string | undefined {
-  const place = parseFrom(from, now);
-  if (place?.at !== 'time') return place && from.trim();
-  const at = new Date(place.ms);
+/**
+ * Converts a relative time to an absolute one, so that the position is the same whenever it is used.
+ * `undefined` if invalid.
+ */
+export function toAbsolutePosition(from: string, now: number): string | undefined {
+  const position = parseFrom(from, now);
+  if (position?.at !== 'time') return position && from.trim();
+  const at = new Date(position.ms);
   return Number.isNaN(at.getTime()) ? undefined : at.toISOString();
 }
 
-/** A place as calls have it. */
+/** Converts a position to its API form. */
 export function startOf(from: string): Start | undefined {
-  const place = parseFrom(from, Date.now());
-  switch (place?.at) {
+  const position = parseFrom(from, Date.now());
+  switch (position?.at) {
     case undefined:
       return undefined;
     case 'start':
@@ -122,27 +128,30 @@ export function startOf(from: string): Start | undefined {
     case 'end':
       return { from: { case: 'latest', value: {} } };
     case 'time':
-      return { from: { case: 'timeMs', value: BigInt(Math.floor(place.ms)) } };
+      return { from: { case: 'timeMs', value: BigInt(Math.floor(position.ms)) } };
     case 'cursor':
-      return { from: { case: 'cursor', value: place.cursor } };
+      return { from: { case: 'cursor', value: position.cursor } };
   }
 }
 
-/** What a reset will do to a group, in a sentence for each thing. */
-export function resetSaid(group: string, { again, skipped }: Pick<ResetGroupResponse, 'again' | 'skipped'>) {
-  const said = [
+/** Returns one sentence for each effect of a reset. */
+export function describeReset(
+  group: string,
+  { again, skipped }: Pick<ResetGroupResponse, 'again' | 'skipped'>,
+) {
+  const description = [
     ...(again > 0n
-      ? [`${counted(again, 'event')} that ${group} has already processed will be redelivered.`]
+      ? [`${pluralise(again, 'event')} that ${group} has already processed will be redelivered.`]
       : []),
     ...(skipped > 0n
-      ? [`${counted(skipped, 'event')} that ${group} has not processed will be skipped.`]
+      ? [`${pluralise(skipped, 'event')} that ${group} has not processed will be skipped.`]
       : []),
   ];
-  return said.length > 0 ? said : ['No effect: no events will be redelivered or skipped.'];
+  return description.length > 0 ? description : ['No effect: no events will be redelivered or skipped.'];
 }
 
-/** The command that takes a reset back; undefined: the group had no position. */
-export function undoWords(
+/** Returns the command that undoes a reset, or `undefined` if the group had no position. */
+export function undoArgs(
   stream: string,
   group: Pick<Group, 'group' | 'queue'>,
   before: Uint8Array,

@@ -1,46 +1,45 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import { QueueService, type QueueSettings, type RedriveResponse } from '../../gen/meridian/v1/queues_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
 import { TextField } from '../../ui/text-field';
-import type { Source } from '../events/reading';
+import type { StreamRef } from '../events/reading';
 import { nameError } from '../settings';
-import { useTenantWords } from '../tenants';
+import { useTenantArgs } from '../tenants';
 import { QueueFields } from './queue-fields';
 import {
+  DEFAULT_QUEUE_FORM,
+  deadLetterStreamName,
+  describeRedrive,
   formErrors,
   formOf,
   mergedForm,
-  redriveSaid,
+  settingsArgs,
   settingsOf,
-  settingsWords,
-  USUAL,
-  usualDeadLetters,
 } from './queues';
 
-const BEGINNINGS = [
+const START_CHOICES = [
   ['start', 'Earliest event'],
   ['end', 'Now (skip existing events)'],
 ] as const;
 
 interface CreateQueueDialogProps {
-  source: Source;
-  /** The groups and queues that are there: the same name again would change one of them. */
+  source: StreamRef;
+  /** The names of existing groups and queues. Reusing one would modify it. */
   taken: readonly string[];
-  /** Gets the queue's name. */
-  onMade: (queue: string) => void;
+  /** Receives the name of the new queue. */
+  onCreated: (queue: string) => void;
   onClose: () => void;
 }
 
-/** Makes a work queue. */
-export function CreateQueueDialog({ source, taken, onMade, onClose }: CreateQueueDialogProps) {
-  const put = useAct(QueueService.method.putQueue);
+export function CreateQueueDialog({ source, taken, onCreated, onClose }: CreateQueueDialogProps) {
+  const put = useRpcMutation(QueueService.method.putQueue);
   const [name, setName] = useState('');
   const [from, setFrom] = useState<'start' | 'end'>('start');
-  const [form, setForm] = useState(USUAL);
-  const ofTenant = useTenantWords(source.tenant);
+  const [form, setForm] = useState(DEFAULT_QUEUE_FORM);
+  const tenantArgs = useTenantArgs(source.tenant);
   const error = taken.includes(name)
     ? 'A group or queue with this name already exists on this stream.'
     : nameError(name);
@@ -58,17 +57,17 @@ export function CreateQueueDialog({ source, taken, onMade, onClose }: CreateQueu
               name,
               '--from',
               from,
-              ...settingsWords(USUAL, form),
-              ...ofTenant,
+              ...settingsArgs(DEFAULT_QUEUE_FORM, form),
+              ...tenantArgs,
             ]
           : undefined
       }
       isReady={isReady}
-      act={put}
+      mutation={put}
       onRun={() =>
         put.run(
           { stream: { ...source }, group: name, settings: settingsOf(form), startLatest: from === 'end' },
-          () => onMade(name),
+          () => onCreated(name),
         )
       }
       onClose={onClose}
@@ -81,68 +80,70 @@ export function CreateQueueDialog({ source, taken, onMade, onClose }: CreateQueu
         label="Name"
         hint="Workers connect to the queue by this name. Allowed characters: a-z A-Z 0-9 . _ -"
         error={error}
-        isFirst
+        hasInitialFocus
         isRequired
         value={name}
         onChange={setName}
       />
-      <ChoiceField label="Start from" value={from} choices={BEGINNINGS} onChange={setFrom} />
-      <QueueFields form={form} usual={usualDeadLetters(source.stream, name || 'NAME')} onChange={setForm} />
+      <ChoiceField label="Start from" value={from} choices={START_CHOICES} onChange={setFrom} />
+      <QueueFields
+        form={form}
+        defaultDeadLetterStream={deadLetterStreamName(source.stream, name || 'NAME')}
+        onChange={setForm}
+      />
     </ActionDialog>
   );
 }
 
 interface QueueDialogProps {
-  source: Source;
+  source: StreamRef;
   name: string;
   onClose: () => void;
 }
 
-/** Changes a queue's settings. */
 export function QueueSettingsDialog({
   source,
   name,
   settings,
   onClose,
 }: QueueDialogProps & { settings: QueueSettings }) {
-  const put = useAct(QueueService.method.putQueue);
-  const usual = usualDeadLetters(source.stream, name);
-  // What it had when this was opened: others may change it meanwhile.
-  const [before] = useState(() => formOf(settings, usual));
+  const put = useRpcMutation(QueueService.method.putQueue);
+  const defaultDeadLetterStream = deadLetterStreamName(source.stream, name);
+  // The settings when the dialog opened. Other users may change them in the meantime.
+  const [before] = useState(() => formOf(settings, defaultDeadLetterStream));
   const [form, setForm] = useState(before);
-  const ofTenant = useTenantWords(source.tenant);
-  const words = settingsWords(before, form);
-  const isReady = words.length > 0 && Object.keys(formErrors(form)).length === 0;
+  const tenantArgs = useTenantArgs(source.tenant);
+  const args = settingsArgs(before, form);
+  const isReady = args.length > 0 && Object.keys(formErrors(form)).length === 0;
   return (
     <ActionDialog
       title={`Settings for ${name}`}
       verb="Save"
-      command={isReady ? ['queue', 'update', source.stream, name, ...words, ...ofTenant] : undefined}
+      command={isReady ? ['queue', 'update', source.stream, name, ...args, ...tenantArgs] : undefined}
       isReady={isReady}
-      act={put}
+      mutation={put}
       onRun={() => {
-        const wanted = mergedForm(before, form, formOf(settings, usual));
-        put.run({ stream: { ...source }, group: name, settings: settingsOf(wanted) }, onClose);
+        const desired = mergedForm(before, form, formOf(settings, defaultDeadLetterStream));
+        put.run({ stream: { ...source }, group: name, settings: settingsOf(desired) }, onClose);
       }}
       onClose={onClose}
     >
-      <QueueFields form={form} usual={usual} onChange={setForm} />
+      <QueueFields form={form} defaultDeadLetterStream={defaultDeadLetterStream} onChange={setForm} />
     </ActionDialog>
   );
 }
 
-/** Has dead letters be tried anew. */
+/** Returns dead letters to the queue for another attempt. */
 export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
-  const redrive = useAct(QueueService.method.redrive);
-  const [most, setMost] = useState('');
+  const redrive = useRpcMutation(QueueService.method.redrive);
+  const [max, setMax] = useState('');
   const [done, setDone] = useState<RedriveResponse>();
-  const ofTenant = useTenantWords(source.tenant);
-  const error =
-    most === '' || /^[1-9]\d{0,8}$/.test(most) ? undefined : 'Enter a whole number, 1 or greater.';
+  const tenantArgs = useTenantArgs(source.tenant);
+  const error = max === '' || /^[1-9]\d{0,8}$/.test(max) ? undefined : 'Enter a whole number, 1 or greater.';
   if (done !== undefined) {
     return (
       <Dialog key="done" title={`Redrive result for ${name}`} onClose={onClose}>
-        {redriveSaid(done).map((text) => (
+        {describeRedrive(done).map((text) => (
           <p key={text}>{text}</p>
         ))}
         <footer className="dialog-foot">
@@ -162,12 +163,12 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
         'redrive',
         source.stream,
         name,
-        ...(most === '' || error !== undefined ? [] : ['--max', most]),
-        ...ofTenant,
+        ...(max === '' || error !== undefined ? [] : ['--max', max]),
+        ...tenantArgs,
       ]}
       isReady={error === undefined}
-      act={redrive}
-      onRun={() => redrive.run({ stream: { ...source }, group: name, maxEvents: Number(most) }, setDone)}
+      mutation={redrive}
+      onRun={() => redrive.run({ stream: { ...source }, group: name, maxEvents: Number(max) }, setDone)}
       onClose={onClose}
     >
       <p>
@@ -180,9 +181,9 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
         placeholder="all"
         inputMode="numeric"
         error={error}
-        isFirst
-        value={most}
-        onChange={setMost}
+        hasInitialFocus
+        value={max}
+        onChange={setMax}
       />
     </ActionDialog>
   );

@@ -4,13 +4,13 @@ import { formErrors, type QueueForm } from './queues';
 
 interface QueueFieldsProps {
   form: QueueForm;
-  /** The stream that takes dead letters if none is named. */
-  usual: string;
+  /** The stream used if the dead-letter field is empty. */
+  defaultDeadLetterStream: string;
   onChange: (form: QueueForm) => void;
 }
 
-/** The settings of a work queue. */
-export function QueueFields({ form, usual, onChange }: QueueFieldsProps) {
+/** The form fields for a work queue's settings. */
+export function QueueFields({ form, defaultDeadLetterStream, onChange }: QueueFieldsProps) {
   const errors = formErrors(form);
   const set = (change: Partial<QueueForm>) => onChange({ ...form, ...change });
   return (
@@ -48,7 +48,7 @@ export function QueueFields({ form, usual, onChange }: QueueFieldsProps) {
       <TextField
         label="Dead-letter stream"
         hint="Created automatically if it does not exist."
-        placeholder={usual}
+        placeholder={defaultDeadLetterStream}
         error={errors.deadLetters}
         value={form.deadLetters}
         onChange={(deadLetters) => set({ deadLetters })}

@@ -1,64 +1,64 @@
 import { Link } from '@tanstack/react-router';
 import type { Group } from '../../gen/meridian/v1/groups_pb';
 import type { QueueSettings } from '../../gen/meridian/v1/queues_pb';
-import { count, counted, span } from '../../text/human';
+import { formatCount, formatDuration, pluralise } from '../../text/human';
 import { type Column, DataTable } from '../../ui/data-table';
-import { Facts } from '../../ui/facts';
-import { Empty } from '../../ui/page';
-import { State } from '../../ui/state';
+import { DescriptionList } from '../../ui/facts';
+import { EmptyState } from '../../ui/page';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import { plain } from '../events/text';
-import { behindText, goneText, type MemberRow, memberRows, waitsText } from './groups';
+import { escapeInvisible } from '../events/text';
+import { describeCatchUp, formatConsumerLag, formatOldestAge, type MemberRow, memberRows } from './groups';
 import { lostText, triesText } from './queues';
 
-interface QueueToldProps {
+interface QueueDetailsProps {
   tenant: string;
   group: Group;
   settings: QueueSettings;
 }
 
-/** A work queue: what is under way, how it is set, and who works. */
-export function QueueTold({ tenant, group, settings }: QueueToldProps) {
+/** Shows a work queue's progress, settings and workers. */
+export function QueueDetails({ tenant, group, settings }: QueueDetailsProps) {
   const { lag, members, queueCounts, createdMs } = group;
-  const gone = lag && goneText(lag);
+  const catchUp = lag && describeCatchUp(lag);
   const dead = queueCounts?.dead ?? 0n;
   const lost = lostText(queueCounts?.lost ?? 0n, queueCounts?.dropped ?? 0n);
   return (
     <>
-      <Facts
+      <DescriptionList
         rows={[
-          ['Backlog', lag && behindText(lag)],
-          ['Oldest pending event', lag && lag.events > 0n && waitsText(lag)],
-          ['Catch-up estimate', gone && <State tone={gone.tone}>{gone.text}</State>],
-          ['In flight', count(queueCounts?.leased ?? 0n)],
-          ['Delayed', count(queueCounts?.delayed ?? 0n)],
-          ['Blocked by key ordering', settings.orderedByKey && count(queueCounts?.behindKeys ?? 0n)],
+          ['Backlog', lag && formatConsumerLag(lag)],
+          ['Oldest pending event', lag && lag.events > 0n && formatOldestAge(lag)],
+          ['Catch-up estimate', catchUp && <StatusBadge tone={catchUp.tone}>{catchUp.text}</StatusBadge>],
+          ['In flight', formatCount(queueCounts?.leased ?? 0n)],
+          ['Delayed', formatCount(queueCounts?.delayed ?? 0n)],
+          ['Blocked by key ordering', settings.orderedByKey && formatCount(queueCounts?.behindKeys ?? 0n)],
           [
             'Dead letters',
-            <State key="dead" tone={dead === 0n ? 'good' : 'bad'}>
-              {dead === 0n ? 'none' : counted(dead, 'event')}
-            </State>,
+            <StatusBadge key="dead" tone={dead === 0n ? 'good' : 'bad'}>
+              {dead === 0n ? 'none' : pluralise(dead, 'event')}
+            </StatusBadge>,
           ],
           [
             'Lost',
             lost && (
-              <State key="lost" tone="bad">
+              <StatusBadge key="lost" tone="bad">
                 {lost}
-              </State>
+              </StatusBadge>
             ),
           ],
         ]}
       />
       <h3>Settings</h3>
-      <Facts
+      <DescriptionList
         rows={[
-          ['Lease duration', span(settings.leaseMs)],
+          ['Lease duration', formatDuration(settings.leaseMs)],
           ['Attempts', triesText(settings)],
           ['Ordering', settings.orderedByKey ? 'by key' : 'unordered'],
-          ['Delivery delay', settings.delayMs > 0n && span(settings.delayMs)],
+          ['Delivery delay', settings.delayMs > 0n && formatDuration(settings.delayMs)],
           [
             'Dead-letter stream',
-            // Their stream may only be made with the first of them.
+            // The dead-letter stream may not exist until the first dead letter, so link to it only then.
             dead === 0n ? (
               <bdi key="none">{settings.deadLetters}</bdi>
             ) : (
@@ -76,7 +76,7 @@ export function QueueTold({ tenant, group, settings }: QueueToldProps) {
       />
       <h3>Workers</h3>
       {members.length === 0 ? (
-        <Empty>No worker is processing an event.</Empty>
+        <EmptyState>No worker is processing an event.</EmptyState>
       ) : (
         <DataTable label="Workers" columns={WORKERS} rows={memberRows(group)} rowKey={({ id }) => id} />
       )}
@@ -85,6 +85,11 @@ export function QueueTold({ tenant, group, settings }: QueueToldProps) {
 }
 
 const WORKERS: Column<MemberRow>[] = [
-  { id: 'name', header: 'Worker', cell: ({ id, name }) => <bdi title={id}>{plain(name)}</bdi> },
-  { id: 'heard', header: 'Last seen', numeric: true, cell: ({ silentMs }) => `${span(silentMs)} ago` },
+  { id: 'name', header: 'Worker', cell: ({ id, name }) => <bdi title={id}>{escapeInvisible(name)}</bdi> },
+  {
+    id: 'heard',
+    header: 'Last seen',
+    numeric: true,
+    cell: ({ silentMs }) => `${formatDuration(silentMs)} ago`,
+  },
 ];

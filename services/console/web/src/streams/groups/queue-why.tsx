@@ -1,38 +1,38 @@
-import { useRead } from '../../api/calls';
+import { useRpcQuery } from '../../api/calls';
 import { useTopology } from '../../cluster/use-topology';
 import { QueueService } from '../../gen/meridian/v1/queues_pb';
 import { CommandLine } from '../../ui/command-line';
-import { State } from '../../ui/state';
+import { StatusBadge } from '../../ui/state';
 import { TextField } from '../../ui/text-field';
-import { TroubleNote } from '../../ui/trouble-note';
+import { ErrorAlert } from '../../ui/trouble-note';
 import { useNow } from '../../ui/use-now';
-import type { Source } from '../events/reading';
-import { plain } from '../events/text';
+import type { StreamRef } from '../events/reading';
+import { escapeInvisible } from '../events/text';
 import { origins } from '../origins';
-import { useTenantWords } from '../tenants';
-import { type EventPlace, laneOf, parsePlace, placeText, whyText } from './why';
+import { useTenantArgs } from '../tenants';
+import { describeQueuedEvent, type EventPosition, formatPosition, laneOf, parsePosition } from './why';
 
-interface QueueWhyProps {
-  source: Source;
+interface QueueEventLookupProps {
+  source: StreamRef;
   queue: string;
-  /** The event, as the address has it. */
-  asked: string | undefined;
-  onAsk: (event: string | undefined) => void;
+  /** The event's position in URL syntax. */
+  requested: string | undefined;
+  onQueryChange: (event: string | undefined) => void;
 }
 
-/** Says of one event where it is, and what it waits for. */
-export function QueueWhy({ source, queue, asked, onAsk }: QueueWhyProps) {
+/** Looks up the delivery state of one event in a queue. */
+export function QueueEventLookup({ source, queue, requested, onQueryChange }: QueueEventLookupProps) {
   const regions = useTopology().data?.regions;
   const now = useNow(1000);
-  const ofTenant = useTenantWords(source.tenant);
-  const place = asked === undefined ? undefined : parsePlace(asked);
-  const lane = place && laneOf(place, regions ?? []);
-  const { data, trouble } = useRead(
+  const tenantArgs = useTenantArgs(source.tenant);
+  const position = requested === undefined ? undefined : parsePosition(requested);
+  const lane = position && laneOf(position, regions ?? []);
+  const { data, apiError } = useRpcQuery(
     QueueService.method.getQueuedEvent,
-    { stream: { ...source }, group: queue, ...(lane && { lane, offset: place.offset }) },
-    { enabled: lane !== undefined, every: 5000 },
+    { stream: { ...source }, group: queue, ...(lane && { lane, offset: position.offset }) },
+    { enabled: lane !== undefined, refetchIntervalMs: 5000 },
   );
-  const told = data && lane && whyText(data, origins(regions ?? []).nameOf, now);
+  const status = data && lane && describeQueuedEvent(data, origins(regions ?? []).nameOf, now);
   return (
     <>
       <h3>Look up an event</h3>
@@ -41,21 +41,25 @@ export function QueueWhy({ source, queue, asked, onAsk }: QueueWhyProps) {
           label="Event"
           hint="Enter PARTITION/REGION/OFFSET, or paste an event or a dead letter as JSON."
           placeholder="3/us/17"
-          error={asked && errorOf(place, regions !== undefined && lane === undefined)}
-          value={asked ?? ''}
-          // An event copied whole would fill the address.
-          onChange={(text) => onAsk(text.includes('{') ? (shortened(text) ?? text) : text || undefined)}
+          error={requested && errorOf(position, regions !== undefined && lane === undefined)}
+          value={requested ?? ''}
+          // Reduce a pasted event to its position, to keep the URL short.
+          onChange={(text) =>
+            onQueryChange(text.includes('{') ? (shortened(text) ?? text) : text || undefined)
+          }
         />
       </div>
-      {place !== undefined && lane !== undefined && (
+      {position !== undefined && lane !== undefined && (
         <>
-          <TroubleNote trouble={trouble} />
-          {told !== undefined && (
+          <ErrorAlert apiError={apiError} />
+          {status !== undefined && (
             <p role="status">
-              <State tone={told.tone}>{plain(told.text)}</State>
+              <StatusBadge tone={status.tone}>{escapeInvisible(status.text)}</StatusBadge>
             </p>
           )}
-          <CommandLine words={['queue', 'why', source.stream, queue, placeText(place), ...ofTenant]} />
+          <CommandLine
+            words={['queue', 'why', source.stream, queue, formatPosition(position), ...tenantArgs]}
+          />
         </>
       )}
     </>
@@ -63,11 +67,11 @@ export function QueueWhy({ source, queue, asked, onAsk }: QueueWhyProps) {
 }
 
 function shortened(text: string): string | undefined {
-  const place = parsePlace(text);
-  return place && placeText(place);
+  const position = parsePosition(text);
+  return position && formatPosition(position);
 }
 
-function errorOf(place: EventPlace | undefined, isRegionMissing: boolean): string | undefined {
-  if (place === undefined) return 'Expected PARTITION/REGION/OFFSET, for example 3/us/17.';
-  return isRegionMissing ? `Region ${place.region} does not exist.` : undefined;
+function errorOf(position: EventPosition | undefined, isRegionMissing: boolean): string | undefined {
+  if (position === undefined) return 'Expected PARTITION/REGION/OFFSET, for example 3/us/17.';
+  return isRegionMissing ? `Region ${position.region} does not exist.` : undefined;
 }

@@ -2,16 +2,16 @@ import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { QueueSettingsSchema } from '../../gen/meridian/v1/queues_pb';
 import {
+  DEFAULT_QUEUE_FORM,
+  deadLetterStreamName,
+  describeRedrive,
   formErrors,
   formOf,
   lostText,
   mergedForm,
-  redriveSaid,
+  settingsArgs,
   settingsOf,
-  settingsWords,
   triesText,
-  USUAL,
-  usualDeadLetters,
 } from './queues';
 
 const SETTINGS = create(QueueSettingsSchema, {
@@ -22,10 +22,10 @@ const SETTINGS = create(QueueSettingsSchema, {
   retryAfterMs: 1000n,
 });
 
-test('settings are typed as they were read, and read as they are typed', () => {
+test('round-trips settings through the form', () => {
   const form = formOf(SETTINGS, 'orders.others.dead');
   expect(form).toEqual({
-    ...USUAL,
+    ...DEFAULT_QUEUE_FORM,
     lease: '2m',
     tries: '3',
     deadLetters: 'orders.mails.dead',
@@ -33,11 +33,18 @@ test('settings are typed as they were read, and read as they are typed', () => {
   });
   expect(create(QueueSettingsSchema, settingsOf(form))).toEqual(SETTINGS);
   expect(formErrors(form)).toEqual({});
-  expect(formOf(SETTINGS, usualDeadLetters('orders', 'mails')).deadLetters).toBe('');
+  expect(formOf(SETTINGS, deadLetterStreamName('orders', 'mails')).deadLetters).toBe('');
 });
 
-test('what no queue can have is refused where it is typed', () => {
-  const bad = { ...USUAL, lease: '13h', tries: '0', retryAfter: '5', delay: '16m', deadLetters: 'a b' };
+test('rejects invalid queue settings', () => {
+  const bad = {
+    ...DEFAULT_QUEUE_FORM,
+    lease: '13h',
+    tries: '0',
+    retryAfter: '5',
+    delay: '16m',
+    deadLetters: 'a b',
+  };
   expect(Object.keys(formErrors(bad)).sort()).toEqual([
     'deadLetters',
     'delay',
@@ -45,14 +52,20 @@ test('what no queue can have is refused where it is typed', () => {
     'retryAfter',
     'tries',
   ]);
-  expect(formErrors({ ...USUAL, lease: '' })).toHaveProperty('lease');
+  expect(formErrors({ ...DEFAULT_QUEUE_FORM, lease: '' })).toHaveProperty('lease');
 });
 
-test('a command names only what differs', () => {
-  expect(settingsWords(USUAL, USUAL)).toEqual([]);
-  const changed = { ...USUAL, lease: '2m', delay: '5s', isOrdered: true };
-  expect(settingsWords(USUAL, changed)).toEqual(['--lease', '2m', '--delay', '5s', '--ordered-by-key']);
-  expect(settingsWords(changed, USUAL)).toEqual([
+test('the command includes only the changed settings', () => {
+  expect(settingsArgs(DEFAULT_QUEUE_FORM, DEFAULT_QUEUE_FORM)).toEqual([]);
+  const changed = { ...DEFAULT_QUEUE_FORM, lease: '2m', delay: '5s', isOrdered: true };
+  expect(settingsArgs(DEFAULT_QUEUE_FORM, changed)).toEqual([
+    '--lease',
+    '2m',
+    '--delay',
+    '5s',
+    '--ordered-by-key',
+  ]);
+  expect(settingsArgs(changed, DEFAULT_QUEUE_FORM)).toEqual([
     '--lease',
     '30s',
     '--delay',
@@ -61,19 +74,19 @@ test('a command names only what differs', () => {
   ]);
 });
 
-test('what others changed while a dialog was open stays', () => {
-  const now = { ...USUAL, tries: '9', delay: '5s' };
-  expect(mergedForm(USUAL, { ...USUAL, lease: '2m', delay: '1s' }, now)).toEqual({
-    ...USUAL,
+test('preserves concurrent changes to unedited fields', () => {
+  const now = { ...DEFAULT_QUEUE_FORM, tries: '9', delay: '5s' };
+  expect(mergedForm(DEFAULT_QUEUE_FORM, { ...DEFAULT_QUEUE_FORM, lease: '2m', delay: '1s' }, now)).toEqual({
+    ...DEFAULT_QUEUE_FORM,
     lease: '2m',
     tries: '9',
     delay: '1s',
   });
 });
 
-test('what became of dead letters is told in plain words', () => {
-  expect(redriveSaid({ redriven: 0, gone: 0 })).toEqual(['No events were redriven.']);
-  expect(redriveSaid({ redriven: 1200, gone: 1 })).toEqual([
+test('describes the result of a redrive', () => {
+  expect(describeRedrive({ redriven: 0, gone: 0 })).toEqual(['No events were redriven.']);
+  expect(describeRedrive({ redriven: 1200, gone: 1 })).toEqual([
     '1,200 events will be retried.',
     expect.stringMatching(/^1 event cannot be retried: /),
   ]);

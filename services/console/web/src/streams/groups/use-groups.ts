@@ -1,42 +1,50 @@
 import type { Transport } from '@connectrpc/connect';
 import { useQuery } from '@tanstack/react-query';
 import { useBackend } from '../../api/backend';
-import { call, type Reading, reading, useRead } from '../../api/calls';
+import { call, type QueryResult, toQueryResult, useRpcQuery } from '../../api/calls';
 import { useSession } from '../../api/session';
-import { isFinal } from '../../api/trouble';
+import { isPermanentError } from '../../api/trouble';
 import { type GetGroupResponse, GroupService, type GroupSummary } from '../../gen/meridian/v1/groups_pb';
-import type { Source } from '../events/reading';
+import type { StreamRef } from '../events/reading';
 
-const EVERY = 5000;
+const POLL_INTERVAL_MS = 5000;
 
-/** All groups of a stream that the node's region has. */
-export function useGroups({ tenant, stream }: Source): Reading<readonly GroupSummary[]> {
+/** Polls all groups of a stream in the node's region. */
+export function useGroups({ tenant, stream }: StreamRef): QueryResult<readonly GroupSummary[]> {
   const { transport } = useBackend();
-  const { mayAsk } = useSession();
-  return reading(
+  const { isAuthenticated } = useSession();
+  return toQueryResult(
     useQuery({
       queryKey: ['groups', tenant, stream],
       queryFn: ({ signal }) => allGroups(transport, { tenant, stream }, signal),
-      enabled: mayAsk,
-      refetchInterval: ({ state }) => (isFinal(state.error) ? false : EVERY),
+      enabled: isAuthenticated,
+      refetchInterval: ({ state }) => (isPermanentError(state.error) ? false : POLL_INTERVAL_MS),
     }),
   );
 }
 
-/** A page may be empty, and others follow it: the node leafs through the groups of all streams. */
-async function allGroups(transport: Transport, stream: Source, signal: AbortSignal): Promise<GroupSummary[]> {
-  const found: GroupSummary[] = [];
+/** An empty page is not necessarily the last, because the node pages through the groups of all streams. */
+async function allGroups(
+  transport: Transport,
+  stream: StreamRef,
+  signal: AbortSignal,
+): Promise<GroupSummary[]> {
+  const results: GroupSummary[] = [];
   let pageToken = '';
   do {
-    const question = { stream: { ...stream }, pageToken };
-    const answer = await call(transport, GroupService.method.listGroups, question, { signal });
-    found.push(...answer.groups);
-    pageToken = answer.nextPageToken;
+    const request = { stream: { ...stream }, pageToken };
+    const response = await call(transport, GroupService.method.listGroups, request, { signal });
+    results.push(...response.groups);
+    pageToken = response.nextPageToken;
   } while (pageToken !== '');
-  return found;
+  return results;
 }
 
-/** What a node says of one group. Rows of the list and the panel share the answer. */
-export function useGroup({ tenant, stream }: Source, group: string): Reading<GetGroupResponse> {
-  return useRead(GroupService.method.getGroup, { stream: { tenant, stream }, group }, { every: EVERY });
+/** Polls one group's details. The list's rows and the details panel share the query. */
+export function useGroup({ tenant, stream }: StreamRef, group: string): QueryResult<GetGroupResponse> {
+  return useRpcQuery(
+    GroupService.method.getGroup,
+    { stream: { tenant, stream }, group },
+    { refetchIntervalMs: POLL_INTERVAL_MS },
+  );
 }

@@ -4,7 +4,7 @@ import {
   GetQueuedEventResponse_State as At,
   GetQueuedEventResponseSchema,
 } from '../../gen/meridian/v1/queues_pb';
-import { laneOf, parsePlace, placeText, whyText } from './why';
+import { describeQueuedEvent, formatPosition, laneOf, parsePosition } from './why';
 
 const REGIONS = [
   { id: 1, name: 'us' },
@@ -13,13 +13,13 @@ const REGIONS = [
 const NOW = 1_766_547_102_000;
 const nameOf = (region: number) => REGIONS[region - 1]?.name ?? '?';
 
-test('an event is named as the command names it, or by what was copied of it', () => {
+test('parses a position in CLI syntax or from a copied event', () => {
   for (const text of ['3/us/17', '0/eu@2/0']) {
-    const place = parsePlace(` ${text} `);
-    expect(place && placeText(place)).toBe(text);
+    const position = parsePosition(` ${text} `);
+    expect(position && formatPosition(position)).toBe(text);
   }
   const row = '{"partition":3,"origin":"us","incarnation":2,"offset":17,"key":null,"value":"{}"}';
-  expect(parsePlace(row)).toEqual({ partition: 3, region: 'us', incarnation: 2, offset: 17n });
+  expect(parsePosition(row)).toEqual({ partition: 3, region: 'us', incarnation: 2, offset: 17n });
   for (const bad of [
     '',
     '17',
@@ -32,24 +32,27 @@ test('an event is named as the command names it, or by what was copied of it', (
     '{',
     '{"partition":1}',
   ])
-    expect(parsePlace(bad), bad).toBeUndefined();
+    expect(parsePosition(bad), bad).toBeUndefined();
 });
 
-test('a dead letter leads to the event that it was', () => {
+test('resolves a dead letter to its original event', () => {
   const headers = [
     { name: 'meridian-dead-lane', value: '9/3/2/1' },
     { name: 'meridian-dead-offset', value: '17' },
   ];
-  const place = parsePlace(JSON.stringify({ partition: 0, origin: 'us', offset: 5, headers }));
-  expect(place?.offset).toBe(17n);
-  expect(place && laneOf(place, REGIONS)).toEqual({ partition: 3, origin: { region: 2, incarnation: 1 } });
+  const position = parsePosition(JSON.stringify({ partition: 0, origin: 'us', offset: 5, headers }));
+  expect(position?.offset).toBe(17n);
+  expect(position && laneOf(position, REGIONS)).toEqual({
+    partition: 3,
+    origin: { region: 2, incarnation: 1 },
+  });
   expect(laneOf({ partition: 0, region: 'ap', incarnation: 1, offset: 0n }, REGIONS)).toBeUndefined();
 });
 
-test('where an event is, and why, is told in a sentence', () => {
+test('describes each state of a queued event', () => {
   const lane = { partition: 3, origin: { region: 1, incarnation: 1 } };
   const soon = BigInt(NOW) + 12_000n;
-  for (const [answer, said] of [
+  for (const [response, reported] of [
     [{ state: At.WAITING }, 'Waiting for a worker.'],
     [
       { state: At.WAITING, tries: 1, reason: 'no mail' },
@@ -77,7 +80,9 @@ test('where an event is, and why, is told in a sentence', () => {
     [{ state: At.NO_EVENT, reason: 'it was aborted' }, 'Not delivered: it was aborted.'],
     [{ state: At.BEHIND_TRANSACTION }, 'Waiting for an open transaction to end.'],
   ] as const) {
-    expect(whyText(create(GetQueuedEventResponseSchema, answer), nameOf, NOW).text).toBe(said);
+    expect(describeQueuedEvent(create(GetQueuedEventResponseSchema, response), nameOf, NOW).text).toBe(
+      reported,
+    );
   }
-  expect(whyText(create(GetQueuedEventResponseSchema), nameOf, NOW).tone).toBe('unknown');
+  expect(describeQueuedEvent(create(GetQueuedEventResponseSchema), nameOf, NOW).tone).toBe('unknown');
 });

@@ -1,4 +1,4 @@
-// Where an event of a work queue is, and what it waits for: in the words of `meridian queue why`.
+// Parses event positions and describes a queued event's state, as `meridian queue why` does.
 
 import type { MessageInitShape } from '@bufbuild/protobuf';
 import type { Region } from '../../gen/meridian/v1/cluster_pb';
@@ -7,41 +7,41 @@ import {
   GetQueuedEventResponse_State as At,
   type GetQueuedEventResponse,
 } from '../../gen/meridian/v1/queues_pb';
-import { count, span } from '../../text/human';
+import { formatCount, formatDuration } from '../../text/human';
 import type { Tone } from '../../ui/state';
 
-/** Which event: offsets are counted for each partition and each region that writes. */
-export interface EventPlace {
+/** Identifies an event. Offsets are counted per partition and origin region. */
+export interface EventPosition {
   partition: number;
-  /** Its name, or its number. */
+  /** The origin region's name or ID. */
   region: string;
-  /** Which time the region was founded. */
+  /** The region's incarnation, which increases with each restore. */
   incarnation: number;
   offset: bigint;
 }
 
-const PLACE = /^(\d{1,9})\/([\w.-]+)(?:@(\d{1,5}))?\/(\d{1,19})$/;
+const POSITION_PATTERN = /^(\d{1,9})\/([\w.-]+)(?:@(\d{1,5}))?\/(\d{1,19})$/;
 
-/** Reads `3/us/17`, or an event as it is copied from its page. Of a dead letter it is the place that the event had before. */
-export function parsePlace(text: string): EventPlace | undefined {
-  const said = text.trim();
-  if (said.startsWith('{')) return placeOfRow(said);
-  const [, partition, region, incarnation = '1', offset] = PLACE.exec(said) ?? [];
+/** Parses `3/us/17`, or an event copied as JSON. For a dead letter, returns the original event's position. */
+export function parsePosition(text: string): EventPosition | undefined {
+  const input = text.trim();
+  if (input.startsWith('{')) return positionFromJson(input);
+  const [, partition, region, incarnation = '1', offset] = POSITION_PATTERN.exec(input) ?? [];
   if (partition === undefined || region === undefined || offset === undefined) return undefined;
   return { partition: Number(partition), region, incarnation: Number(incarnation), offset: BigInt(offset) };
 }
 
-function placeOfRow(text: string): EventPlace | undefined {
+function positionFromJson(text: string): EventPosition | undefined {
   let row: Record<string, unknown>;
   try {
     row = JSON.parse(text);
   } catch {
     return undefined;
   }
-  const said = (name: string) => headerOf(row.headers, name);
-  const [, partition, region, incarnation] = said('meridian-dead-lane')?.split('/') ?? [];
-  const before = parsePlace(`${partition}/${region}@${incarnation}/${said('meridian-dead-offset')}`);
-  return before ?? parsePlace(`${row.partition}/${row.origin}@${row.incarnation ?? 1}/${row.offset}`);
+  const input = (name: string) => headerOf(row.headers, name);
+  const [, partition, region, incarnation] = input('meridian-dead-lane')?.split('/') ?? [];
+  const before = parsePosition(`${partition}/${region}@${incarnation}/${input('meridian-dead-offset')}`);
+  return before ?? parsePosition(`${row.partition}/${row.origin}@${row.incarnation ?? 1}/${row.offset}`);
 }
 
 function headerOf(headers: unknown, name: string): string | undefined {
@@ -50,44 +50,44 @@ function headerOf(headers: unknown, name: string): string | undefined {
   return typeof value === 'string' ? value : undefined;
 }
 
-/** As `parsePlace` and the command take it. */
-export function placeText({ partition, region, incarnation, offset }: EventPlace): string {
+/** Formats a position in the syntax that `parsePosition` and the CLI accept. */
+export function formatPosition({ partition, region, incarnation, offset }: EventPosition): string {
   return `${partition}/${incarnation === 1 ? region : `${region}@${incarnation}`}/${offset}`;
 }
 
-/** The same as calls have it; undefined: there is no such region. */
+/** Returns the position's lane, or `undefined` if the region does not exist. */
 export function laneOf(
-  { partition, region, incarnation }: EventPlace,
+  { partition, region, incarnation }: EventPosition,
   regions: readonly Pick<Region, 'id' | 'name'>[],
 ): MessageInitShape<typeof LaneSchema> | undefined {
-  const found =
+  const results =
     regions.find(({ name }) => name === region) ?? regions.find(({ id }) => String(id) === region);
-  return found && { partition, origin: { region: found.id, incarnation } };
+  return results && { partition, origin: { region: results.id, incarnation } };
 }
 
-type Answer = Pick<
+type QueuedEventStatus = Pick<
   GetQueuedEventResponse,
   'state' | 'worker' | 'untilMs' | 'tries' | 'reason' | 'behind' | 'behindLane'
 >;
 
-/** Where it is, and why, in a sentence. */
-export function whyText(
-  answer: Answer,
+/** Describes the event's state and its cause in one sentence. */
+export function describeQueuedEvent(
+  response: QueuedEventStatus,
   nameOf: (region: number) => string,
   now: number,
 ): { tone: Tone; text: string } {
-  const { state, worker, untilMs, tries } = answer;
+  const { state, worker, untilMs, tries } = response;
   const left = Number(untilMs) - now;
-  const until = left > 0 ? `in ${span(left)}` : 'at any moment';
-  const failed = failedText(answer);
+  const until = left > 0 ? `in ${formatDuration(left)}` : 'at any moment';
+  const failed = failedText(response);
   switch (state) {
     case At.WAITING:
       return { tone: 'busy', text: `Waiting for a worker${failed && `: ${failed}`}.` };
     case At.LEASED: {
-      const whose = worker === '' ? 'a worker' : worker;
+      const workerName = worker === '' ? 'a worker' : worker;
       return {
         tone: 'busy',
-        text: `Leased to ${whose} for attempt ${count(tries)}. The lease expires ${until}.`,
+        text: `Leased to ${workerName} for attempt ${formatCount(tries)}. The lease expires ${until}.`,
       };
     }
     case At.DELAYED:
@@ -97,16 +97,16 @@ export function whyText(
     case At.BEHIND_KEY:
       return {
         tone: 'busy',
-        text: `Waiting for ${behindOf(answer, nameOf)}, which has the same key and is not yet acknowledged.`,
+        text: `Waiting for ${describeBlocker(response, nameOf)}, which has the same key and is not yet acknowledged.`,
       };
     case At.DONE:
       return { tone: 'good', text: 'Acknowledged. The event will not be redelivered.' };
     case At.DEAD:
       return { tone: 'bad', text: `In the dead-letter queue${failed && `: ${failed}`}.` };
     case At.LOST:
-      return { tone: 'bad', text: `Lost: ${answer.reason}.` };
+      return { tone: 'bad', text: `Lost: ${response.reason}.` };
     case At.NO_EVENT:
-      return { tone: 'good', text: `Not delivered: ${answer.reason}.` };
+      return { tone: 'good', text: `Not delivered: ${response.reason}.` };
     case At.BEHIND_TRANSACTION:
       return { tone: 'busy', text: 'Waiting for an open transaction to end.' };
     default:
@@ -114,16 +114,19 @@ export function whyText(
   }
 }
 
-/** `3 attempts failed (last reason: no mail)`; empty: none did. */
-function failedText({ tries, reason }: Answer): string {
+/** For example `3 attempts failed (last reason: no mail)`. Without attempts, returns only the reason. */
+function failedText({ tries, reason }: QueuedEventStatus): string {
   if (tries === 0) return reason;
   const why = reason === '' ? ' (no reason given)' : ` (${tries === 1 ? '' : 'last '}reason: ${reason})`;
-  return `${tries === 1 ? '1 attempt' : `${count(tries)} attempts`} failed${why}`;
+  return `${tries === 1 ? '1 attempt' : `${formatCount(tries)} attempts`} failed${why}`;
 }
 
-function behindOf({ behind, behindLane }: Answer, nameOf: (region: number) => string): string {
+function describeBlocker(
+  { behind, behindLane }: QueuedEventStatus,
+  nameOf: (region: number) => string,
+): string {
   const { partition, origin } = behindLane ?? {};
   if (behind === undefined || partition === undefined || origin === undefined) return 'an earlier event';
   const { region, incarnation } = origin;
-  return `event ${placeText({ partition, region: nameOf(region), incarnation, offset: behind })}`;
+  return `event ${formatPosition({ partition, region: nameOf(region), incarnation, offset: behind })}`;
 }

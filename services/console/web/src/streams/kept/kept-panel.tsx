@@ -3,74 +3,80 @@ import { useCallback, useMemo } from 'react';
 import { type CallOptions, call } from '../../api/calls';
 import { useEachRegion } from '../../cluster/use-each-region';
 import { ClusterService } from '../../gen/meridian/v1/cluster_pb';
-import { bytes, count } from '../../text/human';
-import { day } from '../../text/moments';
+import { formatBytes, formatCount } from '../../text/human';
+import { formatLocalDate } from '../../text/moments';
 import { CommandLine } from '../../ui/command-line';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Panel } from '../../ui/page';
-import { State } from '../../ui/state';
+import { StatusBadge } from '../../ui/state';
 import { Time } from '../../ui/time';
-import type { Source } from '../events/reading';
-import { useTenantWords } from '../tenants';
-import { isWorthSaying, type KeptRow, keptRow } from './kept';
+import type { StreamRef } from '../events/reading';
+import { useTenantArgs } from '../tenants';
+import { isNoteworthy, type RetentionRow, retentionRow } from './kept';
 
-const EVERY = 15_000;
+const POLL_INTERVAL_MS = 15_000;
 
-/** What each region keeps of a stream, and for whom. Nothing where all of them keep everything for ever. */
-export function KeptPanel({ source: { tenant, stream } }: { source: Source }) {
-  const ask = useCallback(
+/** Shows a stream's retention in each region. Renders nothing if all regions retain everything forever. */
+export function RetentionPanel({ source: { tenant, stream } }: { source: StreamRef }) {
+  const makeRequest = useCallback(
     async (transport: Transport, options: CallOptions) =>
-      keptRow(
+      retentionRow(
         await call(transport, ClusterService.method.getRetention, { stream: { tenant, stream } }, options),
       ),
     [tenant, stream],
   );
-  const { answers } = useEachRegion(['kept', tenant, stream], ask, { every: EVERY });
-  const rows = useMemo(() => answers.map(({ data }) => data), [answers]);
-  const ofTenant = useTenantWords(tenant);
-  if (!rows.some(isWorthSaying)) return null;
+  const { answers: responses } = useEachRegion(['kept', tenant, stream], makeRequest, {
+    refetchIntervalMs: POLL_INTERVAL_MS,
+  });
+  const rows = useMemo(() => responses.map(({ data }) => data), [responses]);
+  const tenantArgs = useTenantArgs(tenant);
+  if (!rows.some(isNoteworthy)) return null;
   return (
     <Panel title="Retention">
       <DataTable label="Retention by region" columns={COLUMNS} rows={rows} rowKey={({ region }) => region} />
-      <CommandLine words={['stream', 'explain', stream, ...ofTenant]} />
+      <CommandLine words={['stream', 'explain', stream, ...tenantArgs]} />
     </Panel>
   );
 }
 
-const COLUMNS: Column<KeptRow>[] = [
+const COLUMNS: Column<RetentionRow>[] = [
   { id: 'region', header: 'Region', cell: ({ region }) => region },
-  { id: 'keeps', header: 'Retention', cell: ({ keeps }) => <span className="whole">{keeps}</span> },
-  { id: 'events', header: 'Events', numeric: true, cell: ({ events }) => count(events) },
-  { id: 'bytes', header: 'Size', numeric: true, cell: (row) => bytes(row.bytes) },
+  { id: 'keeps', header: 'Retention', cell: ({ retention }) => <span className="nowrap">{retention}</span> },
+  { id: 'events', header: 'Events', numeric: true, cell: ({ events }) => formatCount(events) },
+  { id: 'bytes', header: 'Size', numeric: true, cell: (row) => formatBytes(row.bytes) },
   {
     id: 'oldest',
     header: 'Oldest event',
     cell: ({ oldestMs }) => (oldestMs === undefined ? '–' : <Time at={oldestMs} />),
   },
-  { id: 'goes', header: 'Next deletion', cell: (row) => <Goes row={row} /> },
+  { id: 'goes', header: 'Next deletion', cell: (row) => <NextDeletion row={row} /> },
   {
     id: 'disk',
     header: 'Disk forecast',
     cell: (row) => (
-      <span className="whole">
+      <span className="nowrap">
         <Disks row={row} />
       </span>
     ),
   },
 ];
 
-function Goes({ row: { goes, oldestMs } }: { row: KeptRow }) {
-  if (goes.length === 0) return oldestMs === undefined ? '–' : 'never';
-  return goes.map(({ tone, text }) => (
-    <div key={text} className="whole">
-      {tone === 'quiet' ? text : <State tone={tone}>{text}</State>}
+function NextDeletion({ row: { deletions, oldestMs } }: { row: RetentionRow }) {
+  if (deletions.length === 0) return oldestMs === undefined ? '–' : 'never';
+  return deletions.map(({ tone, text }) => (
+    <div key={text} className="nowrap">
+      {tone === 'quiet' ? text : <StatusBadge tone={tone}>{text}</StatusBadge>}
     </div>
   ));
 }
 
-function Disks({ row: { diskFullAtMs, isBound } }: { row: KeptRow }) {
+function Disks({ row: { diskFullAtMs, hasLimit } }: { row: RetentionRow }) {
   if (diskFullAtMs !== undefined) {
-    return <State tone="bad">full on {day(diskFullAtMs)}, before retention deletes any events</State>;
+    return (
+      <StatusBadge tone="bad">
+        full on {formatLocalDate(diskFullAtMs)}, before retention deletes any events
+      </StatusBadge>
+    );
   }
-  return isBound ? 'not full before retention applies' : 'not full within a year';
+  return hasLimit ? 'not full before retention applies' : 'not full within a year';
 }

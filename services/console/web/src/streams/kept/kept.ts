@@ -1,89 +1,89 @@
-// What a region keeps of a stream and what goes when, as `meridian stream explain` says it.
+// Summarises a stream's retention and upcoming deletions in a region, as `meridian stream explain` does.
 
-import { listed } from '../../cluster/node-names';
+import { formatList } from '../../cluster/node-names';
 import type { GetRetentionResponse, KeptLane } from '../../gen/meridian/v1/cluster_pb';
-import { bytes, counted, span } from '../../text/human';
+import { formatBytes, formatDuration, pluralise } from '../../text/human';
 import type { Tone } from '../../ui/state';
-import { keptText } from '../retention';
-import { dueOf, lostOf } from './losses';
+import { formatRetention } from '../retention';
+import { dueEvents, totalDueEvents } from './losses';
 
-export interface KeptRow {
+export interface RetentionRow {
   region: string;
   /** `7 d, up to 10.0 GiB per lane`. */
-  keeps: string;
+  retention: string;
   events: bigint;
   bytes: bigint;
-  /** When the bus received the oldest event; undefined: there is none. */
+  /** The time at which the oldest event was received, if there is one. */
   oldestMs: bigint | undefined;
-  goes: readonly Going[];
-  /** When a disk there is full, before anything of the stream goes. Undefined: that is not to be expected. */
+  deletions: readonly PendingDeletion[];
+  /** The time at which a disk will fill, if that happens before retention deletes any events. */
   diskFullAtMs: bigint | undefined;
-  /** There is a time or a size by which events go. */
-  isBound: boolean;
+  /** Whether a time or size limit is set. */
+  hasLimit: boolean;
 }
 
-/** What goes of a region's copy, and when. */
-export interface Going {
+/** A description of events that a region will delete, and when. */
+export interface PendingDeletion {
   tone: Tone;
   text: string;
 }
 
-export function keptRow(answer: GetRetentionResponse): KeptRow {
-  const { region, lanes, retentionMs, retentionBytes, diskFullAtMs } = answer;
+export function retentionRow(response: GetRetentionResponse): RetentionRow {
+  const { region, lanes, retentionMs, retentionBytes, diskFullAtMs } = response;
   return {
     region,
-    keeps: keptText({
+    retention: formatRetention({
       ...(retentionMs !== undefined && { retentionMs }),
       ...(retentionBytes !== undefined && { retentionBytes }),
     }),
     events: lanes.reduce((sum, { first, next }) => sum + next - first, 0n),
     bytes: lanes.reduce((sum, lane) => sum + lane.bytes, 0n),
     oldestMs: oldest(lanes),
-    goes: goes(answer),
+    deletions: deletions(response),
     diskFullAtMs,
-    isBound: retentionMs !== undefined || retentionBytes !== undefined,
+    hasLimit: retentionMs !== undefined || retentionBytes !== undefined,
   };
 }
 
-/** Whether there is more to say than that everything is kept for ever. */
-export function isWorthSaying({ isBound, diskFullAtMs, goes: going }: KeptRow): boolean {
-  return isBound || diskFullAtMs !== undefined || going.length > 0;
+/** Whether the region has a limit, a pending deletion or a disk warning. */
+export function isNoteworthy({ hasLimit, diskFullAtMs, deletions: going }: RetentionRow): boolean {
+  return hasLimit || diskFullAtMs !== undefined || going.length > 0;
 }
 
-function goes({ lanes, retentionMs, retentionBytes, nowMs }: GetRetentionResponse): Going[] {
-  const due = lanes.filter((lane) => dueOf(lane) > 0n);
+function deletions({ lanes, retentionMs, retentionBytes, nowMs }: GetRetentionResponse): PendingDeletion[] {
+  const due = lanes.filter((lane) => dueEvents(lane) > 0n);
   const unread = due.filter(({ unreadBy }) => unreadBy.length > 0);
   const held = unread.filter(({ isHeld }) => isHeld);
   const lost = unread.filter(({ isHeld }) => !isHeld);
   const rest = due.filter(({ unreadBy }) => unreadBy.length === 0);
-  const said: Going[] = [];
+  const description: PendingDeletion[] = [];
   if (lost.length > 0) {
-    said.push({ tone: 'bad', text: `now: ${sum(lost)}, not yet mirrored to ${readers(lost)}` });
+    description.push({ tone: 'bad', text: `now: ${sum(lost)}, not yet mirrored to ${readers(lost)}` });
   }
   if (held.length > 0)
-    said.push({ tone: 'busy', text: `postponed until mirrored to ${readers(held)}: ${sum(held)}` });
-  if (rest.length > 0) said.push({ tone: 'quiet', text: `now: ${sum(rest)}` });
-  if (said.length > 0) return said;
+    description.push({ tone: 'busy', text: `postponed until mirrored to ${readers(held)}: ${sum(held)}` });
+  if (rest.length > 0) description.push({ tone: 'quiet', text: `now: ${sum(rest)}` });
+  if (description.length > 0) return description;
   const first = oldest(lanes);
   if (first === undefined) return [];
   const left = retentionMs === undefined ? undefined : first + retentionMs - nowMs;
   const when = [
-    left === undefined ? '' : `in ${span(left)}`,
-    retentionBytes === undefined ? '' : `at ${bytes(retentionBytes)} per lane`,
+    left === undefined ? '' : `in ${formatDuration(left)}`,
+    retentionBytes === undefined ? '' : `at ${formatBytes(retentionBytes)} per lane`,
   ].filter((text) => text !== '');
   return when.length === 0 ? [] : [{ tone: 'quiet', text: when.join(', or ') }];
 }
 
 function sum(lanes: readonly KeptLane[]): string {
-  return counted(lostOf({ lanes }), 'event');
+  return pluralise(totalDueEvents({ lanes }), 'event');
 }
 
 function readers(lanes: readonly KeptLane[]): string {
-  return listed([...new Set(lanes.flatMap(({ unreadBy }) => unreadBy))]);
+  return formatList([...new Set(lanes.flatMap(({ unreadBy }) => unreadBy))]);
 }
 
 function oldest(lanes: readonly KeptLane[]): bigint | undefined {
   return lanes
     .flatMap(({ oldestMs }) => oldestMs ?? [])
-    .reduce<bigint | undefined>((least, at) => (least === undefined || at < least ? at : least), undefined);
+    .reduce<bigint | undefined>((min, index) => (min === undefined || index < min ? index : min), undefined);
 }

@@ -1,32 +1,31 @@
-// How many events go in each region, if a stream is trimmed or keeps less. Pure.
+// Counts the events that each region would delete after a trim or a retention change.
 
-import { listed } from '../../cluster/node-names';
+import { formatList } from '../../cluster/node-names';
 import type { GetRetentionResponse, KeptLane } from '../../gen/meridian/v1/cluster_pb';
-import { counted } from '../../text/human';
+import { pluralise } from '../../text/human';
 
-export interface Losses {
+export interface DeletionPreview {
   answers: readonly GetRetentionResponse[];
-  /** Regions that do not say. */
-  silent: readonly string[];
+  /** Regions that did not respond. */
+  unreachable: readonly string[];
 }
 
-/** How many events of a lane are due. */
-export function dueOf({ first, keptFrom }: KeptLane): bigint {
+/** Returns the number of a lane's events that are due for deletion. */
+export function dueEvents({ first, keptFrom }: KeptLane): bigint {
   return keptFrom > first ? keptFrom - first : 0n;
 }
 
-/** The same of all lanes. */
-export function lostOf({ lanes }: { lanes: readonly KeptLane[] }): bigint {
-  return lanes.reduce((all, lane) => all + dueOf(lane), 0n);
+export function totalDueEvents({ lanes }: { lanes: readonly KeptLane[] }): bigint {
+  return lanes.reduce((all, lane) => all + dueEvents(lane), 0n);
 }
 
-/** `1,234 events in us and an unknown number in ap`; undefined: nothing goes. */
-export function lossesText({ answers, silent }: Losses): string | undefined {
-  const said = [
-    ...answers
-      .filter((answer) => lostOf(answer) > 0n)
-      .map((answer) => `${counted(lostOf(answer), 'event')} in ${answer.region}`),
-    ...silent.map((region) => `an unknown number in ${region}`),
+/** For example `1,234 events in us and an unknown number in ap`. `undefined` if nothing is deleted. */
+export function formatDeletions({ answers: responses, unreachable }: DeletionPreview): string | undefined {
+  const description = [
+    ...responses
+      .filter((response) => totalDueEvents(response) > 0n)
+      .map((response) => `${pluralise(totalDueEvents(response), 'event')} in ${response.region}`),
+    ...unreachable.map((region) => `an unknown number in ${region}`),
   ];
-  return said.length === 0 ? undefined : listed(said);
+  return description.length === 0 ? undefined : formatList(description);
 }

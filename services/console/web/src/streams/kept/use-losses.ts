@@ -1,25 +1,28 @@
 import { create, type MessageInitShape, toJsonString } from '@bufbuild/protobuf';
 import { call } from '../../api/calls';
-import { type Regions, useEachRegion } from '../../cluster/use-each-region';
+import { type RegionResults, useEachRegion } from '../../cluster/use-each-region';
 import { ClusterService, GetRetentionRequestSchema } from '../../gen/meridian/v1/cluster_pb';
-import type { Losses } from './losses';
+import type { DeletionPreview } from './losses';
 
-export type AskedLosses = Losses & Pick<Regions<unknown>, 'isSettled' | 'trouble' | 'again'>;
+export type DeletionPreviewQuery = DeletionPreview &
+  Pick<RegionResults<unknown>, 'isSettled' | 'apiError' | 'refetch'>;
 
-interface LossesOptions {
+interface DeletionPreviewOptions {
   enabled?: boolean;
-  /** How long a node may take. */
+  /** The timeout for each node. */
   timeoutMs?: number;
 }
 
-/** What would go in each region. They are asked once, so that it does not change under the eyes of who decides. */
-export function useLosses(
+/**
+ * Previews the deletions in each region. It does not poll, so the numbers stay fixed while the user decides.
+ */
+export function useDeletionPreview(
   request: MessageInitShape<typeof GetRetentionRequestSchema>,
-  { enabled = true, timeoutMs }: LossesOptions = {},
-): AskedLosses {
-  const asked = toJsonString(GetRetentionRequestSchema, create(GetRetentionRequestSchema, request));
+  { enabled = true, timeoutMs }: DeletionPreviewOptions = {},
+): DeletionPreviewQuery {
+  const requested = toJsonString(GetRetentionRequestSchema, create(GetRetentionRequestSchema, request));
   const regions = useEachRegion(
-    ['losses', asked],
+    ['losses', requested],
     (transport, options) =>
       call(transport, ClusterService.method.getRetention, request, {
         ...options,
@@ -27,7 +30,7 @@ export function useLosses(
       }),
     { enabled },
   );
-  // What a region said earlier says nothing of what goes now.
-  const answers = regions.answers.filter(({ region }) => !regions.silent.includes(region));
-  return { ...regions, answers: answers.map(({ data }) => data) };
+  // Ignore earlier responses from regions that are now unreachable.
+  const responses = regions.answers.filter(({ region }) => !regions.unreachable.includes(region));
+  return { ...regions, answers: responses.map(({ data }) => data) };
 }

@@ -1,31 +1,31 @@
-// The comparison on copies made up of frames: the same cases as those of the Rust client.
+// Tests verification on fake mirrors, with the same cases as the Rust client.
 
 import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { LaneSchema } from '../../gen/meridian/v1/common_pb';
-import { type Copy, type Digest, type Progress, ReadError, verify } from './check';
+import { type Digest, type Mirror, type Progress, ReadError, verify } from './check';
 import type { Report } from './report';
 import { verdict } from './words';
 
-/** First offset, events, content. */
+/** The first offset, the event count and the content. */
 type Frame = [first: number, events: number, content: number];
 
 interface Fake {
   region: string;
-  /** With the number of the region that writes it, and its name. */
+  /** Each lane has the ID and name of its origin region. */
   lanes: { by: number; origin: string; frames: Frame[] }[];
-  /** The offset of the frame that does not read back. */
+  /** The offset of the damaged frame. */
   damaged?: number;
-  /** So many frames came after it was asked first. */
+  /** The number of frames that arrive after the first request. */
   late?: number;
-  /** So many frames of each lane it drops once it was asked. */
+  /** The number of frames that each lane loses to retention after the first request. */
   trims?: number;
   down?: ReadError;
-  /** Why it says what it holds and cannot read it. */
+  /** The error returned when reading, although listing lanes succeeds. */
   unreadable?: ReadError;
 }
 
-/** So many frames of three events each. */
+/** Builds `count` frames of three events each. */
 const frames = (count: number): Frame[] => Array.from({ length: count }, (_, frame) => [frame * 3, 3, frame]);
 
 function region(name: string): Fake {
@@ -36,10 +36,10 @@ function region(name: string): Fake {
   return { region: name, lanes };
 }
 
-function copy(fake: Fake): Copy {
+function copy(fake: Fake): Mirror {
   let gone = 0;
   const digest = (by: number, start: bigint, end: bigint): Digest => {
-    // As a digest does: a fold that any difference in any frame changes.
+    // A stand-in for a digest: any difference in any frame changes the result.
     let state = 7n;
     let events = 0;
     const held = fake.lanes.find((lane) => lane.by === by)?.frames.slice(gone) ?? [];
@@ -66,12 +66,12 @@ function copy(fake: Fake): Copy {
     region: fake.region,
     async lanes() {
       if (fake.down) return fake.down;
-      const told = lacks;
+      const received = lacks;
       lacks = 0;
       const trimmed = gone;
       gone = fake.trims ?? 0;
       return fake.lanes.map(({ by, origin, frames }) => {
-        const [first, last] = [frames[trimmed], frames[frames.length - 1 - told]];
+        const [first, last] = [frames[trimmed], frames[frames.length - 1 - received]];
         const lane = create(LaneSchema, {
           streamId: 1n,
           partition: 0,
@@ -80,10 +80,10 @@ function copy(fake: Fake): Copy {
         return { lane, origin, start: BigInt(first?.[0] ?? 0), end: BigInt(last ? last[0] + last[1] : 0) };
       });
     },
-    async digests(ranges, told) {
+    async digests(ranges, received) {
       if (fake.unreadable) return ranges.map(() => fake.unreadable as ReadError);
       const digests = ranges.map(({ lane, start, end }) => digest(lane.origin?.region ?? 0, start, end));
-      told({ events: digests.reduce((sum, { events }) => sum + events, 0n), bytes: 1n });
+      received({ events: digests.reduce((sum, { events }) => sum + events, 0n), bytes: 1n });
       return digests;
     },
   };
@@ -91,7 +91,7 @@ function copy(fake: Fake): Copy {
 
 const check = (...copies: Fake[]) => verify('s', copies.map(copy));
 
-/** What is said of each copy of a lane, without its ends and digest. */
+/** Returns each mirror's status for a lane, without its offsets and digest. */
 function statuses(report: Report, lane: number) {
   return report.lanes[lane]?.copies.map(
     ({ region: _, start: __, end: ___, digest: ____, ...status }) => status,
@@ -100,22 +100,22 @@ function statuses(report: Report, lane: number) {
 
 const OK = { status: 'ok' };
 
-test('equal copies agree, and how far the reading is is told', async () => {
-  const told: Progress[] = [];
+test('identical mirrors agree and progress is reported', async () => {
+  const received: Progress[] = [];
   const report = await verify(
     's',
     ['us', 'eu', 'ap'].map((name) => copy(region(name))),
-    (progress) => told.push(progress),
+    (progress) => received.push(progress),
   );
   expect([report.agree, report.events, report.lanes.length]).toEqual([true, 180n, 2]);
   const digests = report.lanes[0]?.copies.map(({ digest }) => digest) ?? [];
   expect(digests[0]).toHaveLength(64);
   expect(new Set(digests).size).toBe(1);
-  expect(told.at(-1)).toEqual({ events: 540n, bytes: 3n, of: 540n });
+  expect(received.at(-1)).toEqual({ events: 540n, bytes: 3n, of: 540n });
   expect(verdict(report)).toBe('180 events in 2 lanes, byte-identical in 3 regions (us, eu, ap)');
 });
 
-test('nothing anywhere agrees', async () => {
+test('empty mirrors agree', async () => {
   const report = await check({ ...region('us'), lanes: [] }, { ...region('eu'), lanes: [] });
   expect([report.agree, report.events, verdict(report)]).toEqual([
     true,
@@ -124,7 +124,7 @@ test('nothing anywhere agrees', async () => {
   ]);
 });
 
-test('a shorter copy is behind and no more than that', async () => {
+test('a shorter mirror is only behind', async () => {
   const eu = region('eu');
   eu.lanes[0]?.frames.splice(30);
   const report = await check(region('us'), eu, region('ap'));
@@ -133,13 +133,13 @@ test('a shorter copy is behind and no more than that', async () => {
   expect(verdict(report)).toContain('some mirrors are behind');
 });
 
-test('a lane that a region does not name is wholly missing there', async () => {
+test('a lane that a region does not list is entirely missing there', async () => {
   const eu = region('eu');
   eu.lanes.shift();
   expect(statuses(await check(region('us'), eu), 0)).toEqual([OK, { status: 'behind', behindBy: 120n }]);
 });
 
-test('any difference is found at its frame', async () => {
+test('locates a difference at its frame', async () => {
   for (let frame = 0; frame < 40; frame += 1) {
     const eu = region('eu');
     const changed = eu.lanes[0]?.frames[frame];
@@ -154,7 +154,7 @@ test('any difference is found at its frame', async () => {
   }
 });
 
-test('without the origin the larger group is the measure', async () => {
+test('uses the majority as the reference without the origin', async () => {
   const eu = region('eu');
   const changed = eu.lanes[0]?.frames[5];
   if (changed) changed[2] ^= 1;
@@ -168,7 +168,7 @@ test('without the origin the larger group is the measure', async () => {
   ]);
 });
 
-test('a region that does not answer is told from one that refuses', async () => {
+test('distinguishes unreachable regions from rejections', async () => {
   const ap = { ...region('ap'), down: new ReadError('unreachable', 'timeout') };
   const eu = { ...region('eu'), down: new ReadError('refused', 'no such stream') };
   const report = await check(region('us'), eu, ap);
@@ -184,7 +184,7 @@ test('a region that does not answer is told from one that refuses', async () => 
   expect(verdict(report)).toContain('some regions are unavailable');
 });
 
-test('a region that cannot read what it holds says why', async () => {
+test('reports why a region cannot read its data', async () => {
   const eu = { ...region('eu'), unreadable: new ReadError('unreachable', 'its folder was moved') };
   const report = await check(region('us'), eu);
   expect(report.regions).toEqual([
@@ -194,13 +194,13 @@ test('a region that cannot read what it holds says why', async () => {
   expect(statuses(report, 0)).toEqual([OK, { status: 'unreachable' }]);
 });
 
-test('damage is told from difference', async () => {
+test('distinguishes damage from differences', async () => {
   const report = await check(region('us'), region('eu'), { ...region('ap'), damaged: 33 });
   expect(statuses(report, 0)).toEqual([OK, OK, { status: 'damaged', damagedAt: 33n, damage: 'crc' }]);
 });
 
-test('a copy that reads back fewer events than it claims is damaged', async () => {
-  // The same frame is missing everywhere: digests agree, the proof must not.
+test('a mirror that reads fewer events than it claims is damaged', async () => {
+  // The same frame is missing everywhere: the digests match, but verification must fail.
   const copies = ['us', 'eu'].map((name) => {
     const fake = region(name);
     fake.lanes[0]?.frames.splice(10, 1);
@@ -211,8 +211,8 @@ test('a copy that reads back fewer events than it claims is damaged', async () =
   expect(statuses(report, 0)?.[0]).toMatchObject({ status: 'damaged', damagedAt: undefined });
 });
 
-test('another history that is longer and framed otherwise differs and is not damaged', async () => {
-  // Alike up to 60, then frames of seven: one of them lies across the end of what the others hold.
+test('a longer history with other frame boundaries differs and is not damaged', async () => {
+  // Identical up to 60, then frames of seven, one of which spans the end of the other mirrors.
   const us = region('us');
   const other = Array.from({ length: 20 }, (_, frame): Frame => [60 + frame * 7, 7, 99]);
   us.lanes[0]?.frames.splice(20, 20, ...other);
@@ -220,14 +220,14 @@ test('another history that is longer and framed otherwise differs and is not dam
   expect(statuses(await check(us, region('eu'), region('ap')), 0)).toEqual([OK, differs, differs]);
 });
 
-test('only what all hold is compared', async () => {
+test('compares only the common range', async () => {
   const us = region('us');
   us.lanes[0]?.frames.splice(0, 4);
   const report = await check(us, region('eu'));
   expect([report.agree, report.events]).toEqual([true, 168n]);
 });
 
-test('what one region has dropped is compared among the others', async () => {
+test('compares events that one region deleted among the others', async () => {
   const eu = region('eu');
   eu.lanes[0]?.frames.splice(0, 30);
   expect(verdict(await check(region('us'), eu, region('ap')))).toBe(
@@ -237,13 +237,13 @@ test('what one region has dropped is compared among the others', async () => {
   expect(statuses(report, 0)).toEqual([OK, OK, { status: 'damaged', damagedAt: 75n, damage: 'crc' }]);
 });
 
-test('what goes while it is read is no damage', async () => {
+test('deletion by retention during a read is not damage', async () => {
   const report = await check({ ...region('us'), trims: 4 }, region('eu'));
   expect([report.agree, report.events]).toEqual([true, 168n - 12n]);
   expect(statuses(report, 0)).toEqual([OK, OK]);
 });
 
-test('while events go on coming nobody is behind for having been asked first, not even who writes them', async () => {
+test('concurrent publishing does not make any region appear behind', async () => {
   const report = await check({ ...region('us'), late: 3 }, region('eu'));
   expect([report.agree, statuses(report, 0)]).toEqual([true, [OK, OK]]);
   expect(report.events, 'all is compared').toBe(60n * 3n);

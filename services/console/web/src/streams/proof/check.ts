@@ -1,8 +1,9 @@
-// Whether every region holds the same bytes of a stream: each copy reads its range back from its disk and gives a digest; here digests and
-// ends are compared, as `meridian verify` does. Pure but for the questions that it asks each copy.
+// Verifies that every region stores the same bytes of a stream, as `meridian verify` does. Each mirror
+// computes digests from its disk, and this module compares digests and end offsets. All I/O goes through
+// `Mirror`.
 
 import type { Lane } from '../../gen/meridian/v1/common_pb';
-import type { CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report } from './report';
+import type { LaneReport, MirrorReport, MirrorStatus, RegionReport, RegionStatus, Report } from './report';
 
 /** Frames of a lane whose first offset is in [start, end). */
 export interface Range {
@@ -11,20 +12,20 @@ export interface Range {
   end: bigint;
 }
 
-/** What a region holds of a lane. */
+/** The range of a lane that one region stores. */
 export interface Extent extends Range {
-  /** The name of the region that writes it. */
+  /** The name of the lane's origin region. */
   origin: string;
 }
 
 export interface Digest {
   blake3: Uint8Array;
   events: bigint;
-  /** The first offset that does not read back, and why. */
+  /** The first unreadable offset and the cause. */
   damaged?: { at: bigint; damage: string } | undefined;
 }
 
-/** Why a copy could not be read. */
+/** A failure to read from a mirror. */
 export class ReadError extends Error {
   constructor(
     readonly kind: 'unreachable' | 'refused' | 'damaged',
@@ -34,162 +35,173 @@ export class ReadError extends Error {
   }
 }
 
-export interface Amount {
+export interface ReadTotals {
   events: bigint;
   bytes: bigint;
 }
 
-/** One region's copy of one stream. Each answer that fails is a `ReadError`. */
-export interface Copy {
+/** One region's data for one stream. Failures are returned as `ReadError` values. */
+export interface Mirror {
   region: string;
   lanes(): Promise<readonly Extent[] | ReadError>;
-  /** In the order of the ranges. `told` hears how much was read of them. */
-  digests(ranges: readonly Range[], told: (read: Amount) => void): Promise<readonly (Digest | ReadError)[]>;
+  /** Returns one result per range, in order. `onProgress` receives the totals read so far. */
+  digests(
+    ranges: readonly Range[],
+    received: (read: ReadTotals) => void,
+  ): Promise<readonly (Digest | ReadError)[]>;
 }
 
-export interface Progress extends Amount {
-  /** Events that there are to read, over all copies. */
+export interface Progress extends ReadTotals {
+  /** The total number of events to read, over all mirrors. */
   of: bigint;
 }
 
-/** A lane and who holds what of it, by region; undefined where the region could not be asked. */
-interface Found {
+/** A lane and each region's range of it. A range is `undefined` if the region could not be queried. */
+interface LaneExtents {
   lane: Lane;
   origin: string;
-  extents: (Held | undefined)[];
+  extents: (OffsetRange | undefined)[];
 }
 
-interface Held {
+interface OffsetRange {
   start: bigint;
   end: bigint;
 }
 
-/** What a copy's range came to; undefined: it was not asked. */
-type Readout =
+/** The result of reading one mirror's range, or `undefined` if it was not queried. */
+type DigestResult =
   | { kind: 'digest'; digest: string }
   | { kind: 'damaged'; at: bigint | undefined; damage: string; digest: string | undefined }
   | { kind: 'failed'; error: ReadError }
   | undefined;
 
-/** Retention passes that may come between, before a lane counts as damaged. */
-const TRIMS = 3;
-/** Lanes in which a difference is looked for at once. */
-const LANES_AT_ONCE = 4;
+/** The number of times retention may interfere with a read before the lane counts as damaged. */
+const MAX_TRIM_RETRIES = 3;
+/** The number of lanes searched for differences concurrently. */
+const LANE_CONCURRENCY = 4;
 
 export async function verify(
   stream: string,
-  copies: readonly Copy[],
-  told: (progress: Progress) => void = () => {},
+  copies: readonly Mirror[],
+  received: (progress: Progress) => void = () => {},
 ): Promise<Report> {
-  const answers = await Promise.all(copies.map((copy) => copy.lanes()));
-  const whole = gather(answers);
-  await askAgain(copies, whole);
-  const found = [...whole, ...whole.flatMap(earlierParts)];
-  const read = await readAll(copies, found, told);
-  for (let pass = 0; pass < TRIMS; pass += 1) {
-    if (!(await beginLater(copies, found, read))) break;
+  const responses = await Promise.all(copies.map((copy) => copy.lanes()));
+  const whole = collectLanes(responses);
+  await refreshLaggingEnds(copies, whole);
+  const laneExtents = [...whole, ...whole.flatMap(earlierParts)];
+  const read = await readAll(copies, laneExtents, received);
+  for (let pass = 0; pass < MAX_TRIM_RETRIES; pass += 1) {
+    if (!(await rereadTrimmedLanes(copies, laneExtents, read))) break;
   }
   const regions = copies.map(
-    (copy, at): RegionReport => ({ region: copy.region, ...statusOf(answers[at], at, read) }),
+    (copy, index): RegionReport => ({ region: copy.region, ...statusOf(responses[index], index, read) }),
   );
-  const parts = await inTurn(found, LANES_AT_ONCE, (lane, at) =>
-    checkLane(copies, regions, lane, read[at] ?? []),
+  const parts = await mapConcurrently(laneExtents, LANE_CONCURRENCY, (lane, index) =>
+    checkLane(copies, regions, lane, read[index] ?? []),
   );
   const earlier = parts.slice(whole.length);
   const lanes = parts.slice(0, whole.length).map((lane) => earlier.reduce(withFaults, lane));
   return {
     agree: regions.every(({ status }) => status === 'answered') && lanes.every(({ agree }) => agree),
-    events: found.map(common).reduce((sum, { start, end }) => sum + end - start, 0n),
+    events: laneExtents.map(commonRange).reduce((sum, { start, end }) => sum + end - start, 0n),
     stream,
     regions,
     lanes,
   };
 }
 
-/** The ranges before the common one that at least two copies still hold, each with only those copies. */
-function earlierParts(found: Found): Found[] {
-  const until = common(found).start;
-  const extents = found.extents.map((extent) => {
+/**
+ * Returns the ranges before the common one that at least two mirrors still store, each with only those
+ * mirrors.
+ */
+function earlierParts(laneExtents: LaneExtents): LaneExtents[] {
+  const until = commonRange(laneExtents).start;
+  const extents = laneExtents.extents.map((extent) => {
     if (extent === undefined) return undefined;
     // biome-ignore lint/complexity/useMathMinMax: Math.min does not take bigints
     const end = extent.end < until ? extent.end : until;
     return extent.start < end ? { start: extent.start, end } : undefined;
   });
   if (extents.filter((extent) => extent !== undefined).length < 2) return [];
-  const part = { ...found, extents };
+  const part = { ...laneExtents, extents };
   return [part, ...earlierParts(part)];
 }
 
-/** Adds what was found in an earlier range to the report of its lane. */
+/** Adds the faults found in an earlier range to its lane's report. */
 function withFaults(lane: LaneReport, part: LaneReport): LaneReport {
   const isSameOrigin = lane.origin === part.origin && lane.incarnation === part.incarnation;
   if (!isSameOrigin || lane.partition !== part.partition) return lane;
-  const isSound = ({ status }: CopyReport) => status === 'ok' || status === 'behind';
-  const copies = lane.copies.map((copy, at): CopyReport => {
-    const other = part.copies[at];
-    if (other?.start === undefined || isSound(other) || !isSound(copy)) return copy;
+  const isIntact = ({ status }: MirrorReport) => status === 'ok' || status === 'behind';
+  const copies = lane.copies.map((copy, index): MirrorReport => {
+    const other = part.copies[index];
+    if (other?.start === undefined || isIntact(other) || !isIntact(copy)) return copy;
     return { ...other, start: copy.start, end: copy.end };
   });
   return { ...lane, agree: copies.every(({ status }) => status === 'ok'), copies };
 }
 
-/** Every lane that anyone holds. A region that answered without naming it holds nothing of it. */
-function gather(answers: readonly (readonly Extent[] | ReadError)[]): Found[] {
+/** Lists every lane of any region. A responding region that omits a lane has an empty range of it. */
+function collectLanes(responses: readonly (readonly Extent[] | ReadError)[]): LaneExtents[] {
   const unnamed = () =>
-    answers.map((answer) => (answer instanceof ReadError ? undefined : { start: 0n, end: 0n }));
-  const lanes = new Map<string, Found>();
-  for (const [region, extents] of answers.entries()) {
+    responses.map((response) => (response instanceof ReadError ? undefined : { start: 0n, end: 0n }));
+  const lanes = new Map<string, LaneExtents>();
+  for (const [region, extents] of responses.entries()) {
     if (extents instanceof ReadError) continue;
     for (const { lane, origin, start, end } of extents) {
       const key = nameOf(lane);
-      const found = lanes.get(key) ?? { lane, origin, extents: unnamed() };
-      found.extents[region] = { start, end };
-      lanes.set(key, found);
+      const laneExtents = lanes.get(key) ?? { lane, origin, extents: unnamed() };
+      laneExtents.extents[region] = { start, end };
+      lanes.set(key, laneExtents);
     }
   }
   return [...lanes.values()].sort((a, b) => order(a.lane, b.lane));
 }
 
 /**
- * Regions answer one after the other while events go on coming, so a copy may seem behind one that was asked later, and even the origin may.
- * Who seems so is asked once more, and all are compared up to what anybody had at first.
+ * Regions respond at different times while events arrive, so any of them, even the origin, can appear behind.
+ * Those regions are queried again, and ends are capped at the highest end of the first round.
  */
-async function askAgain(copies: readonly Copy[], found: readonly Found[]): Promise<void> {
-  const lags = ({ extents }: Found, region: number) =>
-    (extents[region]?.end ?? longest(extents)) < longest(extents);
-  const asked = copies.map(async (copy, region) => {
-    if (!found.some((lane) => lags(lane, region))) return;
-    const answer = await copy.lanes();
-    if (answer instanceof ReadError) return;
-    const ends = new Map(answer.map(({ lane, end }) => [nameOf(lane), end]));
+async function refreshLaggingEnds(
+  copies: readonly Mirror[],
+  laneExtents: readonly LaneExtents[],
+): Promise<void> {
+  const lags = ({ extents }: LaneExtents, region: number) =>
+    (extents[region]?.end ?? maxEnd(extents)) < maxEnd(extents);
+  const requested = copies.map(async (copy, region) => {
+    if (!laneExtents.some((lane) => lags(lane, region))) return;
+    const response = await copy.lanes();
+    if (response instanceof ReadError) return;
+    const ends = new Map(response.map(({ lane, end }) => [nameOf(lane), end]));
     return [region, ends] as const;
   });
-  for (const [region, ends] of (await Promise.all(asked)).filter((one) => one !== undefined)) {
-    for (const { lane, extents } of found) {
+  for (const [region, ends] of (await Promise.all(requested)).filter((entry) => entry !== undefined)) {
+    for (const { lane, extents } of laneExtents) {
       const extent = extents[region];
-      const [end = 0n] = [ends.get(nameOf(lane)) ?? 0n, longest(extents)].sort(compare);
+      const [end = 0n] = [ends.get(nameOf(lane)) ?? 0n, maxEnd(extents)].sort(compare);
       if (extent !== undefined) extent.end = largest([extent.end, end]);
     }
   }
 }
 
 /**
- * Retention may drop a lane's beginning before it is read, which looks like damage. Such lanes are read again, from where they begin by now.
- * Whether there were any.
+ * Retention can delete the start of a lane before it is read, which looks like damage. Reads such lanes again
+ * from their new start, and returns whether there were any.
  */
-async function beginLater(
-  copies: readonly Copy[],
-  found: readonly Found[],
-  read: Readout[][],
+async function rereadTrimmedLanes(
+  copies: readonly Mirror[],
+  laneExtents: readonly LaneExtents[],
+  read: DigestResult[][],
 ): Promise<boolean> {
-  const damaged = found.flatMap((lane, at) =>
-    read[at]?.some((one) => one?.kind === 'damaged') ? [{ lane, at, before: common(lane).start }] : [],
+  const damaged = laneExtents.flatMap((lane, index) =>
+    read[index]?.some((entry) => entry?.kind === 'damaged')
+      ? [{ lane, at: index, before: commonRange(lane).start }]
+      : [],
   );
   if (damaged.length === 0) return false;
-  const answers = await Promise.all(copies.map((copy) => copy.lanes()));
-  for (const [region, answer] of answers.entries()) {
-    if (answer instanceof ReadError) continue;
-    const starts = new Map(answer.map(({ lane, start }) => [nameOf(lane), start]));
+  const responses = await Promise.all(copies.map((copy) => copy.lanes()));
+  for (const [region, response] of responses.entries()) {
+    if (response instanceof ReadError) continue;
+    const starts = new Map(response.map(({ lane, start }) => [nameOf(lane), start]));
     for (const { lane } of damaged) {
       const extent = lane.extents[region];
       if (extent === undefined) continue;
@@ -197,7 +209,7 @@ async function beginLater(
       extent.start = largest([extent.start, start]);
     }
   }
-  const later = damaged.filter(({ lane, before }) => common(lane).start > before);
+  const later = damaged.filter(({ lane, before }) => commonRange(lane).start > before);
   const again = await readAll(
     copies,
     later.map(({ lane }) => lane),
@@ -207,7 +219,7 @@ async function beginLater(
   return later.length > 0;
 }
 
-function longest(extents: Found['extents']): bigint {
+function maxEnd(extents: LaneExtents['extents']): bigint {
   return largest(extents.map((extent) => extent?.end ?? 0n));
 }
 
@@ -223,11 +235,11 @@ function order(a: Lane, b: Lane): number {
   );
 }
 
-/** What all copies that could be asked hold. */
-function common({ lane, extents }: Found): Range {
+/** Returns the range that all responding mirrors store. */
+function commonRange({ lane, extents }: LaneExtents): Range {
   const held = extents.filter((extent) => extent !== undefined);
   const start = largest(held.map((extent) => extent.start));
-  // Where starts and ends do not overlap, nothing is common: the range is empty.
+  // If the ranges do not overlap, the common range is empty.
   const [end = 0n] = held.map((extent) => extent.end).sort(compare);
   return { lane, start, end: largest([start, end]) };
 }
@@ -236,41 +248,47 @@ function largest(numbers: readonly bigint[]): bigint {
   return [...numbers].sort(compare).at(-1) ?? 0n;
 }
 
-/** For numbers that Math.max does not take. */
+/** Compares bigints, which Math.max does not accept. */
 function compare(a: bigint, b: bigint): number {
   return a < b ? -1 : Number(a > b);
 }
 
-/** Has every copy read what is common of the lanes, all of them at once: a readout of each copy for each lane. */
+/**
+ * Reads the common range of every lane from all mirrors concurrently. Results are indexed by lane, then
+ * mirror.
+ */
 async function readAll(
-  copies: readonly Copy[],
-  found: readonly Found[],
-  told: (progress: Progress) => void,
-): Promise<Readout[][]> {
-  // Of a region that could not be asked there is nothing to read.
-  const wanted = copies.map((_, region) => found.filter(({ extents }) => extents[region] !== undefined));
-  const of = wanted
+  copies: readonly Mirror[],
+  laneExtents: readonly LaneExtents[],
+  received: (progress: Progress) => void,
+): Promise<DigestResult[][]> {
+  // Skip regions that could not be queried.
+  const lanesToRead = copies.map((_, region) =>
+    laneExtents.filter(({ extents }) => extents[region] !== undefined),
+  );
+  const of = lanesToRead
     .flat()
-    .map(common)
+    .map(commonRange)
     .reduce((sum, { start, end }) => sum + end - start, 0n);
-  const read: Amount[] = copies.map(() => ({ events: 0n, bytes: 0n }));
-  const tell = (region: number) => (amount: Amount) => {
+  const read: ReadTotals[] = copies.map(() => ({ events: 0n, bytes: 0n }));
+  const progressReporter = (region: number) => (amount: ReadTotals) => {
     read[region] = amount;
-    const sum = (part: (amount: Amount) => bigint) => read.map(part).reduce((all, one) => all + one, 0n);
-    told({ events: sum(({ events }) => events), bytes: sum(({ bytes }) => bytes), of });
+    const sum = (part: (amount: ReadTotals) => bigint) =>
+      read.map(part).reduce((all, entry) => all + entry, 0n);
+    received({ events: sum(({ events }) => events), bytes: sum(({ bytes }) => bytes), of });
   };
   const readouts = await Promise.all(
     copies.map(async (copy, region) => {
-      const lanes = wanted[region] ?? [];
-      const ranges = lanes.map(common);
-      const digests = ranges.length === 0 ? [] : await copy.digests(ranges, tell(region));
-      return new Map(lanes.map((lane, at) => [lane, readout(ranges[at] as Range, digests[at])]));
+      const lanes = lanesToRead[region] ?? [];
+      const ranges = lanes.map(commonRange);
+      const digests = ranges.length === 0 ? [] : await copy.digests(ranges, progressReporter(region));
+      return new Map(lanes.map((lane, index) => [lane, readout(ranges[index] as Range, digests[index])]));
     }),
   );
-  return found.map((lane) => readouts.map((of) => of.get(lane)));
+  return laneExtents.map((lane) => readouts.map((of) => of.get(lane)));
 }
 
-function readout({ start, end }: Range, digest: Digest | ReadError | undefined): Readout {
+function readout({ start, end }: Range, digest: Digest | ReadError | undefined): DigestResult {
   if (digest === undefined)
     return { kind: 'failed', error: new ReadError('refused', 'the node returned no digest') };
   if (digest instanceof ReadError) {
@@ -280,8 +298,8 @@ function readout({ start, end }: Range, digest: Digest | ReadError | undefined):
   }
   const hex = hexOf(digest.blake3);
   if (digest.damaged !== undefined) return { kind: 'damaged', ...digest.damaged, digest: hex };
-  // A copy has an event at each offset that it says it holds. It may read back more, where its last frame goes on past the end: that of the
-  // shortest copy, which is then framed otherwise. That is a difference.
+  // Fewer events than offsets means damage. More events can be read if the last frame extends past the end of
+  // the shortest mirror; the framing then differs, which is reported as a difference.
   if (digest.events < end - start) {
     const damage = `read ${digest.events} events from offsets ${start} to ${end}, expected ${end - start}`;
     return { kind: 'damaged', at: undefined, damage, digest: hex };
@@ -290,28 +308,28 @@ function readout({ start, end }: Range, digest: Digest | ReadError | undefined):
 }
 
 async function checkLane(
-  copies: readonly Copy[],
+  copies: readonly Mirror[],
   regions: readonly RegionReport[],
-  found: Found,
-  readouts: readonly Readout[],
+  laneExtents: LaneExtents,
+  readouts: readonly DigestResult[],
 ): Promise<LaneReport> {
-  const range = common(found);
-  const end = longest(found.extents);
-  const measure = reference(copies, readouts, found.origin);
-  const reports = copies.map(async (copy, at): Promise<CopyReport> => {
-    const [extent, read] = [found.extents[at], readouts[at]];
+  const range = commonRange(laneExtents);
+  const end = maxEnd(laneExtents.extents);
+  const baseline = reference(copies, readouts, laneExtents.origin);
+  const reports = copies.map(async (copy, index): Promise<MirrorReport> => {
+    const [extent, read] = [laneExtents.extents[index], readouts[index]];
     const held = { region: copy.region, start: extent?.start, end: extent?.end };
     const digest = read?.kind === 'failed' ? undefined : read?.digest;
-    const compare = async (): Promise<CopyStatus> => {
-      if (read === undefined) return notAsked(regions[at]);
+    const compare = async (): Promise<MirrorStatus> => {
+      if (read === undefined) return unqueriedStatus(regions[index]);
       if (read.kind === 'damaged') return { status: 'damaged', damagedAt: read.at, damage: read.damage };
       if (read.kind === 'failed') {
         return read.error.kind === 'unreachable'
           ? { status: 'unreachable' }
           : { status: 'refused', error: read.error.message };
       }
-      const other = measure === undefined ? undefined : copies[measure.at];
-      if (other !== undefined && measure?.digest !== read.digest) {
+      const other = baseline === undefined ? undefined : copies[baseline.at];
+      if (other !== undefined && baseline?.digest !== read.digest) {
         return {
           status: 'differs',
           differsAt: await firstDifference(copy, other, range),
@@ -324,7 +342,7 @@ async function checkLane(
     return { ...held, digest, ...(await compare()) };
   });
   const compared = await Promise.all(reports);
-  const { lane, origin } = found;
+  const { lane, origin } = laneExtents;
   const agree = compared.every(({ status }) => status === 'ok');
   return {
     partition: lane.partition,
@@ -335,49 +353,52 @@ async function checkLane(
   };
 }
 
-/** A region may say what it holds and not be able to read it, or fall silent in between: then the report says why. */
+/** Returns a region's status. A region that listed its lanes can still become unreachable during the read. */
 function statusOf(
-  answer: readonly Extent[] | ReadError | undefined,
+  response: readonly Extent[] | ReadError | undefined,
   at: number,
-  read: readonly Readout[][],
+  read: readonly DigestResult[][],
 ): RegionStatus {
-  if (answer instanceof ReadError) {
-    return { status: answer.kind === 'unreachable' ? 'unreachable' : 'refused', error: answer.message };
+  if (response instanceof ReadError) {
+    return { status: response.kind === 'unreachable' ? 'unreachable' : 'refused', error: response.message };
   }
-  const silent = read.flatMap((lane) => {
-    const one = lane[at];
-    return one?.kind === 'failed' && one.error.kind === 'unreachable' ? [one.error] : [];
+  const unreachable = read.flatMap((lane) => {
+    const entry = lane[at];
+    return entry?.kind === 'failed' && entry.error.kind === 'unreachable' ? [entry.error] : [];
   })[0];
-  return silent === undefined ? { status: 'answered' } : { status: 'unreachable', error: silent.message };
+  return unreachable === undefined
+    ? { status: 'answered' }
+    : { status: 'unreachable', error: unreachable.message };
 }
 
-function notAsked(region: RegionReport | undefined): CopyStatus {
+function unqueriedStatus(region: RegionReport | undefined): MirrorStatus {
   return region?.status === 'refused'
     ? { status: 'refused', error: region.error }
     : { status: 'unreachable' };
 }
 
-/** Which copy the others are measured by: the origin's own, or one of the largest group that is alike. */
+/** Picks the mirror to compare the others with: the origin, or else one with the most common digest. */
 function reference(
-  copies: readonly Copy[],
-  readouts: readonly Readout[],
+  copies: readonly Mirror[],
+  readouts: readonly DigestResult[],
   origin: string,
 ): { at: number; digest: string } | undefined {
-  const digests = readouts.flatMap((read, at) =>
-    read?.kind === 'digest' ? [{ at, digest: read.digest }] : [],
+  const digests = readouts.flatMap((read, index) =>
+    read?.kind === 'digest' ? [{ at: index, digest: read.digest }] : [],
   );
   const own = digests.find(({ at }) => copies[at]?.region === origin);
   if (own !== undefined) return own;
-  const alike = ({ digest }: { digest: string }) => digests.filter((other) => other.digest === digest).length;
-  const most = Math.max(0, ...digests.map(alike));
-  return digests.find((one) => alike(one) === most);
+  const matchCount = ({ digest }: { digest: string }) =>
+    digests.filter((other) => other.digest === digest).length;
+  const max = Math.max(0, ...digests.map(matchCount));
+  return digests.find((entry) => matchCount(entry) === max);
 }
 
 /**
- * The first offset of the first frame that two copies, whose digests differ there, do not share: halving the range until one offset is
- * left. Each copy reads its range about twice. Where a copy stops answering, it is the start of what is left.
+ * Bisects a range whose digests differ to find the first offset of the first differing frame. Each mirror
+ * reads the range about twice. If a mirror fails, returns the start of the remaining range.
  */
-async function firstDifference(a: Copy, b: Copy, { lane, start, end }: Range): Promise<bigint> {
+async function firstDifference(a: Mirror, b: Mirror, { lane, start, end }: Range): Promise<bigint> {
   let [low, high] = [start, end];
   while (high - low > 1n) {
     const middle = low + (high - low) / 2n;
@@ -393,18 +414,18 @@ async function firstDifference(a: Copy, b: Copy, { lane, start, end }: Range): P
   return low;
 }
 
-/** Some at a time, in their order. */
-async function inTurn<T, R>(
+/** Maps with limited concurrency, preserving order. */
+async function mapConcurrently<T, R>(
   all: readonly T[],
-  atOnce: number,
-  run: (one: T, at: number) => Promise<R>,
+  permits: number,
+  run: (entry: T, at: number) => Promise<R>,
 ): Promise<R[]> {
   const results: R[] = [];
   const rest = all.entries();
   const worker = async () => {
-    for (const [at, one] of rest) results[at] = await run(one, at);
+    for (const [at, entry] of rest) results[at] = await run(entry, at);
   };
-  await Promise.all(Array.from({ length: atOnce }, worker));
+  await Promise.all(Array.from({ length: permits }, worker));
   return results;
 }
 

@@ -1,43 +1,43 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { useTopology } from '../../cluster/use-topology';
-import { bytes, count, counted, percent } from '../../text/human';
+import { formatBytes, formatCount, formatPercent, pluralise } from '../../text/human';
 import { CommandLine } from '../../ui/command-line';
 import { CopyButton } from '../../ui/copy-button';
 import { type Column, DataTable } from '../../ui/data-table';
-import { OldNote } from '../../ui/old-note';
+import { StaleDataNotice } from '../../ui/old-note';
 import { Panel } from '../../ui/page';
-import { State, type Tone } from '../../ui/state';
+import { StatusBadge, type Tone } from '../../ui/state';
 import { Time } from '../../ui/time';
-import type { Source } from '../events/reading';
+import type { StreamRef } from '../events/reading';
 import { StreamFrame } from '../stream-frame';
-import { useTenantWords } from '../tenants';
+import { useTenantArgs } from '../tenants';
 import type { Progress } from './check';
-import { type CopyReport, type LaneReport, mayHeal, type Report } from './report';
-import { useProof } from './use-proof';
-import { asText, complaint, complaints, verdict, writers } from './words';
+import { canConverge, type LaneReport, type MirrorReport, type Report } from './report';
+import { useVerification } from './use-proof';
+import { describeProblem, formatReport, listProblems, verdict, writers } from './words';
 
 const route = getRouteApi('/streams/$tenant/$stream/proof');
-/** More than that nobody reads: the table has them all. */
-const MOST_COMPLAINTS = 6;
+/** Further problems appear only in the table. */
+const MAX_LISTED_PROBLEMS = 6;
 
-/** Whether all regions hold the same bytes. */
-export function ProofPage() {
+/** Verifies that all regions store the same bytes of a stream. */
+export function VerificationPage() {
   const source = route.useParams();
   const { do: action } = route.useSearch();
   const navigate = route.useNavigate();
   return (
     <StreamFrame source={source} action={action} onAction={(to) => void navigate({ search: { do: to } })}>
-      {() => <ProofPanel key={`${source.tenant}/${source.stream}`} source={source} />}
+      {() => <VerificationPanel key={`${source.tenant}/${source.stream}`} source={source} />}
     </StreamFrame>
   );
 }
 
-function ProofPanel({ source }: { source: Source }) {
+function VerificationPanel({ source }: { source: StreamRef }) {
   const topology = useTopology();
-  const { proof, start, stop } = useProof(source, topology.data);
-  const ofTenant = useTenantWords(source.tenant);
-  const isRunning = proof.is === 'running';
+  const { verification, start, stop } = useVerification(source, topology.data);
+  const tenantArgs = useTenantArgs(source.tenant);
+  const isRunning = verification.status === 'running';
   return (
     <Panel title="Verify mirrors">
       <p>
@@ -52,52 +52,54 @@ function ProofPanel({ source }: { source: Source }) {
           disabled={topology.data === undefined}
           onClick={isRunning ? stop : () => void start()}
         >
-          {isRunning ? 'Stop' : proof.is === 'done' ? 'Verify again' : 'Verify'}
+          {isRunning ? 'Stop' : verification.status === 'done' ? 'Verify again' : 'Verify'}
         </button>
       </div>
-      <CommandLine words={['verify', source.stream, ...ofTenant]} />
-      <OldNote reading={topology} />
-      {proof.is === 'running' && <Reading progress={proof.progress} />}
-      {proof.is === 'done' && <Result report={proof.report} atMs={proof.atMs} />}
+      <CommandLine words={['verify', source.stream, ...tenantArgs]} />
+      <StaleDataNotice query={topology} />
+      {verification.status === 'running' && <VerificationProgress progress={verification.progress} />}
+      {verification.status === 'done' && <Result report={verification.report} atMs={verification.atMs} />}
     </Panel>
   );
 }
 
-function Reading({ progress }: { progress: Progress | undefined }) {
+function VerificationProgress({ progress }: { progress: Progress | undefined }) {
   if (progress === undefined) return <p role="status">Fetching offsets from all regions…</p>;
   const { events, of, bytes: read } = progress;
-  // A last batch may reach beyond what was asked for.
+  // The last batch can extend beyond the requested range.
   const part = of === 0n ? 1 : Math.min(1, Number(events) / Number(of));
   return (
     <div className="stack tight">
       <progress aria-label="Verification progress" max={1} value={part} />
-      <p className="fine">
-        {percent(part)}: {bytes(read)} read ({counted(of, 'event')} to check across all regions)
+      <p className="muted">
+        {formatPercent(part)}: {formatBytes(read)} read ({pluralise(of, 'event')} to check across all regions)
       </p>
     </div>
   );
 }
 
 function Result({ report, atMs }: { report: Report; atMs: number }) {
-  const wrong = complaints(report);
-  const said = verdict(report);
+  const problems = listProblems(report);
+  const description = verdict(report);
   return (
     <>
       <div className="row" role="status">
         <strong>
-          <State tone={report.agree ? 'good' : mayHeal(report) ? 'busy' : 'bad'}>
-            {said.charAt(0).toUpperCase() + said.slice(1)}
-          </State>
+          <StatusBadge tone={report.agree ? 'good' : canConverge(report) ? 'busy' : 'bad'}>
+            {description.charAt(0).toUpperCase() + description.slice(1)}
+          </StatusBadge>
         </strong>
         <Time at={atMs} />
-        <CopyButton text={() => asText(report, atMs)} label="Copy result" />
+        <CopyButton text={() => formatReport(report, atMs)} label="Copy result" />
       </div>
-      {wrong.length > 0 && (
+      {problems.length > 0 && (
         <ul>
-          {wrong.slice(0, MOST_COMPLAINTS).map((line) => (
+          {problems.slice(0, MAX_LISTED_PROBLEMS).map((line) => (
             <li key={line}>{line}</li>
           ))}
-          {wrong.length > MOST_COMPLAINTS && <li>and {count(wrong.length - MOST_COMPLAINTS)} more</li>}
+          {problems.length > MAX_LISTED_PROBLEMS && (
+            <li>and {formatCount(problems.length - MAX_LISTED_PROBLEMS)} more</li>
+          )}
         </ul>
       )}
       {report.lanes.length > 0 && <Lanes report={report} />}
@@ -118,12 +120,12 @@ function Lanes({ report }: { report: Report }) {
       },
       { id: 'origin', header: 'Origin', cell: writer },
       ...report.regions.map(
-        ({ region }, at): Column<LaneReport> => ({
+        ({ region }, index): Column<LaneReport> => ({
           id: `in ${region}`,
           header: `In ${region}`,
           cell: ({ copies }) => (
-            <Copy
-              copy={copies[at]}
+            <MirrorCell
+              copy={copies[index]}
               isAlone={copies.filter(({ digest }) => digest !== undefined).length < 2}
             />
           ),
@@ -139,7 +141,7 @@ function Lanes({ report }: { report: Report }) {
       },
     ];
   }, [report]);
-  // What is wrong comes first.
+  // List lanes with problems first.
   const rows = useMemo(() => [...report.lanes].sort((a, b) => Number(a.agree) - Number(b.agree)), [report]);
   return (
     <DataTable
@@ -151,7 +153,7 @@ function Lanes({ report }: { report: Report }) {
   );
 }
 
-const WORDS: Readonly<Record<CopyReport['status'], readonly [string, Tone]>> = {
+const STATUS_LABELS: Readonly<Record<MirrorReport['status'], readonly [string, Tone]>> = {
   ok: ['identical', 'good'],
   behind: ['behind', 'busy'],
   differs: ['DIFFERS', 'bad'],
@@ -160,17 +162,17 @@ const WORDS: Readonly<Record<CopyReport['status'], readonly [string, Tone]>> = {
   refused: ['rejected', 'unknown'],
 };
 
-/** `isAlone`: there was no other to compare it with. */
-function Copy({ copy, isAlone }: { copy: CopyReport | undefined; isAlone: boolean }) {
+/** `isAlone` means that there was no other mirror to compare with. */
+function MirrorCell({ copy, isAlone }: { copy: MirrorReport | undefined; isAlone: boolean }) {
   if (copy === undefined) return null;
   const [word, tone] =
-    copy.status === 'ok' && isAlone ? (['readable', 'quiet'] as const) : WORDS[copy.status];
-  const lacks = copy.status === 'behind' ? ` by ${count(copy.behindBy)}` : '';
+    copy.status === 'ok' && isAlone ? (['readable', 'quiet'] as const) : STATUS_LABELS[copy.status];
+  const lacks = copy.status === 'behind' ? ` by ${formatCount(copy.behindBy)}` : '';
   return (
-    <State tone={tone} title={complaint(copy)}>
+    <StatusBadge tone={tone} title={describeProblem(copy)}>
       {word}
       {lacks}
-      {copy.end !== undefined && copy.status === 'ok' && ` up to offset ${count(copy.end)}`}
-    </State>
+      {copy.end !== undefined && copy.status === 'ok' && ` up to offset ${formatCount(copy.end)}`}
+    </StatusBadge>
   );
 }

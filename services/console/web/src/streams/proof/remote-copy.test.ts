@@ -2,16 +2,16 @@ import { Code, ConnectError, createRouterTransport } from '@connectrpc/connect';
 import { expect, test, vi } from 'vitest';
 import { ClusterService } from '../../gen/meridian/v1/cluster_pb';
 import { verify } from './check';
-import { remoteCopies } from './remote-copy';
+import { remoteMirrors } from './remote-copy';
 
 vi.setConfig({ testTimeout: 60_000 });
 
 const SOURCE = { tenant: 'default', stream: 's' };
 
-/** Nodes 1 and 2 of `us`, of which the first is down, and node 3 of `eu`, which has an election at first. */
+/** Nodes 1 and 2 are in `us`, and node 1 is down. Node 3 is in `eu`, which starts with an election. */
 function world() {
   let elections = 1;
-  const asked: string[] = [];
+  const requested: string[] = [];
   const transport = createRouterTransport(({ service }) => {
     const nodeOf = (headers: Headers) => {
       const node = headers.get('meridian-node') ?? '';
@@ -30,7 +30,7 @@ function world() {
       },
       async *digestLanes({ ranges }, { requestHeader }) {
         const node = nodeOf(requestHeader);
-        asked.push(`${node}: ${ranges.map(({ lane }) => lane?.partition).join()}`);
+        requested.push(`${node}: ${ranges.map(({ lane }) => lane?.partition).join()}`);
         yield { events: 5n, bytes: 50n };
         const digests = ranges.map((_, range) => {
           const isAway = node === '3' && range === 1 && elections-- > 0;
@@ -43,21 +43,21 @@ function world() {
       },
     });
   });
-  return { asked, transport };
+  return { requested, transport };
 }
 
-test('another node answers for one that is down, and only what is missing is asked for again', async () => {
-  const { asked, transport } = world();
+test('fails over to another node and requests only the missing ranges', async () => {
+  const { requested, transport } = world();
   const regions = [
     { region: 'us', nodes: [1, 2] },
     { region: 'eu', nodes: [3] },
     { region: 'ap', nodes: [1] },
   ];
-  const report = await verify('s', remoteCopies(transport, SOURCE, regions, new AbortController().signal));
+  const report = await verify('s', remoteMirrors(transport, SOURCE, regions, new AbortController().signal));
   expect(report.regions.map(({ status }) => status)).toEqual(['answered', 'answered', 'unreachable']);
   expect(report.lanes.map(({ copies }) => copies.map(({ status }) => status))).toEqual([
     ['ok', 'ok', 'unreachable'],
     ['ok', 'ok', 'unreachable'],
   ]);
-  expect(asked.sort()).toEqual(['2: 0,1', '3: 0,1', '3: 1']);
+  expect(requested.sort()).toEqual(['2: 0,1', '3: 0,1', '3: 1']);
 });

@@ -1,40 +1,40 @@
-// A region's copy of a stream, asked by way of the node that served the page.
+// Reads a region's lanes and digests through the node that served the page.
 
 import { type Client, createClient, type Transport } from '@connectrpc/connect';
-import { call, NODE } from '../../api/calls';
-import { explain } from '../../api/trouble';
+import { call, NODE_HEADER } from '../../api/calls';
+import { toApiError } from '../../api/trouble';
 import type { RegionNodes } from '../../cluster/region-nodes';
 import { ClusterService, type DigestLanesResponse, type RangeDigest } from '../../gen/meridian/v1/cluster_pb';
-import type { Source } from '../events/reading';
-import { type Amount, type Copy, type Digest, type Extent, type Range, ReadError } from './check';
+import type { StreamRef } from '../events/reading';
+import { type Digest, type Extent, type Mirror, type Range, ReadError, type ReadTotals } from './check';
 
-/** A region that says nothing for so long is given up. Reading takes as long as it takes: it tells of it twice a second. */
-const PATIENCE_MS = 10_000;
-/** How often a reading may break off before anything came of it. */
-const BREAKS = 3;
-const WAIT_MS = 500;
-/** Browsers open six connections to a node that has no TLS, and the rest of the page needs some. */
-const AT_ONCE = 4;
+/** An inactivity timeout. A read can take any time, because the node reports progress twice a second. */
+const TIMEOUT_MS = 10_000;
+/** The interruptions allowed per node without receiving a digest. */
+const MAX_INTERRUPTIONS = 3;
+const RETRY_DELAY_MS = 500;
+/** Browsers open at most six connections to a node without TLS, and the rest of the page needs some. */
+const MAX_CONCURRENT_READS = 4;
 
-export function remoteCopies(
+export function remoteMirrors(
   transport: Transport,
-  source: Source,
+  source: StreamRef,
   regions: readonly RegionNodes[],
   signal: AbortSignal,
-): Copy[] {
-  const turns = new Turns(AT_ONCE);
-  return regions.map((region) => new RemoteCopy(transport, source, region, turns, signal));
+): Mirror[] {
+  const semaphore = new Semaphore(MAX_CONCURRENT_READS);
+  return regions.map((region) => new RemoteMirror(transport, source, region, semaphore, signal));
 }
 
-class RemoteCopy implements Copy {
+class RemoteMirror implements Mirror {
   readonly region: string;
   readonly #client: Client<typeof ClusterService>;
 
   constructor(
     private readonly transport: Transport,
-    private readonly source: Source,
+    private readonly source: StreamRef,
     private readonly of: RegionNodes,
-    private readonly turns: Turns,
+    private readonly semaphore: Semaphore,
     private readonly signal: AbortSignal,
   ) {
     this.region = of.region;
@@ -42,10 +42,10 @@ class RemoteCopy implements Copy {
   }
 
   async lanes(): Promise<readonly Extent[] | ReadError> {
-    let failed = new ReadError('unreachable', 'the region has no known nodes');
+    let lastError = new ReadError('unreachable', 'the region has no known nodes');
     for (const node of this.of.nodes) {
       try {
-        const options = { node, timeoutMs: PATIENCE_MS, signal: this.signal };
+        const options = { node, timeoutMs: TIMEOUT_MS, signal: this.signal };
         const { lanes } = await call(
           this.transport,
           ClusterService.method.listLanes,
@@ -56,66 +56,78 @@ class RemoteCopy implements Copy {
           lane === undefined ? [] : [{ lane, origin: originRegion, start, end }],
         );
       } catch (error) {
-        failed = readError(error);
-        if (failed.kind !== 'unreachable') break;
+        lastError = readError(error);
+        if (lastError.kind !== 'unreachable') break;
       }
     }
-    return failed;
+    return lastError;
   }
 
-  digests(ranges: readonly Range[], told: (read: Amount) => void): Promise<readonly (Digest | ReadError)[]> {
-    return this.turns.take(async () => {
-      const found = new Found(ranges.length);
-      const failed = await this.#fill(found, ranges, told);
-      return found.digests.map((digest) => digest ?? failed);
+  digests(
+    ranges: readonly Range[],
+    received: (read: ReadTotals) => void,
+  ): Promise<readonly (Digest | ReadError)[]> {
+    return this.semaphore.take(async () => {
+      const collector = new DigestCollector(ranges.length);
+      const lastError = await this.#fetchMissing(collector, ranges, received);
+      return collector.digests.map((digest) => digest ?? lastError);
     });
   }
 
-  /** Asks for what is missing until nothing is; gives why, where that is in vain. */
-  async #fill(found: Found, ranges: readonly Range[], told: (read: Amount) => void): Promise<ReadError> {
-    let failed = new ReadError('unreachable', 'the response was interrupted');
+  /**
+   * Requests the missing digests until all have arrived. Returns the error that applies to any still missing.
+   */
+  async #fetchMissing(
+    collector: DigestCollector,
+    ranges: readonly Range[],
+    received: (read: ReadTotals) => void,
+  ): Promise<ReadError> {
+    let lastError = new ReadError('unreachable', 'the response was interrupted');
     for (let at = 0; !this.signal.aborted; at += 1) {
-      const asked = found.missing();
-      if (asked.length === 0) break;
+      const requested = collector.missing();
+      if (requested.length === 0) break;
       const node = this.of.nodes[at % this.of.nodes.length];
       try {
-        for await (const answer of this.#ask(
+        for await (const response of this.#requestDigests(
           node,
-          asked.flatMap((range) => ranges[range] ?? []),
+          requested.flatMap((range) => ranges[range] ?? []),
         )) {
-          told(answer);
-          failed = found.take(asked, answer) ?? failed;
+          received(response);
+          lastError = collector.take(requested, response) ?? lastError;
         }
       } catch (error) {
-        failed = readError(error);
-        if (failed.kind !== 'unreachable') break;
-        found.breaks += 1;
+        lastError = readError(error);
+        if (lastError.kind !== 'unreachable') break;
+        collector.interruptions += 1;
       }
-      if (found.missing().length === 0 || !found.isWorthIt(this.of.nodes.length)) break;
-      await new Promise((resolve) => setTimeout(resolve, WAIT_MS));
+      if (collector.missing().length === 0 || !collector.shouldRetry(this.of.nodes.length)) break;
+      await new Promise((resolve) => setTimeout(resolve, RETRY_DELAY_MS));
     }
-    return failed;
+    return lastError;
   }
 
-  /** The answer of one node, for as long as it goes on. */
-  async *#ask(node: number | undefined, ranges: readonly Range[]): AsyncIterable<DigestLanesResponse> {
+  /** Streams one node's responses, and aborts after `TIMEOUT_MS` of inactivity. */
+  async *#requestDigests(
+    node: number | undefined,
+    ranges: readonly Range[],
+  ): AsyncIterable<DigestLanesResponse> {
     const stop = new AbortController();
     const end = () => stop.abort();
     this.signal.addEventListener('abort', end);
-    const headers: HeadersInit = node === undefined ? {} : { [NODE]: String(node) };
-    let timer = setTimeout(end, PATIENCE_MS);
+    const headers: HeadersInit = node === undefined ? {} : { [NODE_HEADER]: String(node) };
+    let timer = setTimeout(end, TIMEOUT_MS);
     try {
-      for await (const answer of this.#client.digestLanes(
+      for await (const response of this.#client.digestLanes(
         { stream: this.source, ranges: [...ranges] },
         { headers, signal: stop.signal },
       )) {
         clearTimeout(timer);
-        yield answer;
-        timer = setTimeout(end, PATIENCE_MS);
+        yield response;
+        timer = setTimeout(end, TIMEOUT_MS);
       }
     } catch (error) {
       throw stop.signal.aborted
-        ? new ReadError('unreachable', `no response for ${PATIENCE_MS / 1000} s`)
+        ? new ReadError('unreachable', `no response for ${TIMEOUT_MS / 1000} s`)
         : error;
     } finally {
       clearTimeout(timer);
@@ -124,43 +136,45 @@ class RemoteCopy implements Copy {
   }
 }
 
-/** What became of the ranges so far. */
-class Found {
+/** Collects the result of each range across retries. */
+class DigestCollector {
   readonly digests: (Digest | ReadError | undefined)[];
-  /** How often it broke off since a digest came. */
-  breaks = 0;
-  #moved = performance.now();
+  /** The number of interruptions since the last digest. */
+  interruptions = 0;
+  #lastProgressMs = performance.now();
 
   constructor(ranges: number) {
     this.digests = Array.from({ length: ranges }, () => undefined);
   }
 
   missing(): number[] {
-    return this.digests.flatMap((digest, at) => (digest === undefined ? [at] : []));
+    return this.digests.flatMap((digest, index) => (digest === undefined ? [index] : []));
   }
 
-  /** Takes what is said of the ranges that were asked for. Why one of them is not to be had now, if one is not. */
-  take(asked: readonly number[], { digests }: DigestLanesResponse): ReadError | undefined {
-    let lacking: ReadError | undefined;
-    if (digests.length === 0) this.#moved = performance.now();
-    for (const said of digests) {
-      const at = asked[said.range];
-      const outcome = digestOf(said);
+  /** Records the digests in a response. Returns an error if a range is temporarily unavailable. */
+  take(requested: readonly number[], { digests }: DigestLanesResponse): ReadError | undefined {
+    let retryableError: ReadError | undefined;
+    if (digests.length === 0) this.#lastProgressMs = performance.now();
+    for (const reported of digests) {
+      const at = requested[reported.range];
+      const outcome = digestOf(reported);
       if (at === undefined || outcome === undefined) continue;
       if (outcome instanceof ReadError && outcome.kind === 'unreachable') {
-        lacking = outcome;
+        retryableError = outcome;
         continue;
       }
       this.digests[at] = outcome;
-      this.#moved = performance.now();
-      this.breaks = 0;
+      this.#lastProgressMs = performance.now();
+      this.interruptions = 0;
     }
-    return lacking;
+    return retryableError;
   }
 
-  /** Whether the rest is asked for again: each node may break off a few times, and something has moved lately. */
-  isWorthIt(nodes: number): boolean {
-    return this.breaks < BREAKS * nodes && performance.now() - this.#moved < PATIENCE_MS;
+  /** Whether to request the rest again: interruptions are within the limit, and there was recent progress. */
+  shouldRetry(nodes: number): boolean {
+    return (
+      this.interruptions < MAX_INTERRUPTIONS * nodes && performance.now() - this.#lastProgressMs < TIMEOUT_MS
+    );
   }
 }
 
@@ -181,19 +195,19 @@ function digestOf({ outcome }: RangeDigest): Digest | ReadError | undefined {
 
 function readError(error: unknown): ReadError {
   if (error instanceof ReadError) return error;
-  const { reason, message, isPassing } = explain(error);
+  const { reason, message, isRetryable } = toApiError(error);
   if (reason === 'DAMAGED') return new ReadError('damaged', message);
-  const isSilent = isPassing || reason === 'NODE_UNREACHABLE' || reason === 'NODE_NOT_FOUND';
-  return new ReadError(isSilent ? 'unreachable' : 'refused', message === '' ? reason : message);
+  const isUnreachable = isRetryable || reason === 'NODE_UNREACHABLE' || reason === 'NODE_NOT_FOUND';
+  return new ReadError(isUnreachable ? 'unreachable' : 'refused', message === '' ? reason : message);
 }
 
-/** Lets so many run at once. */
-class Turns {
+/** Limits the number of concurrent tasks. */
+class Semaphore {
   #free: number;
   readonly #waiting: (() => void)[] = [];
 
-  constructor(atOnce: number) {
-    this.#free = atOnce;
+  constructor(permits: number) {
+    this.#free = permits;
   }
 
   async take<T>(run: () => Promise<T>): Promise<T> {

@@ -1,63 +1,63 @@
-// What a proof found, with the words of `meridian verify --json`.
+// The result of a verification, with the field names of `meridian verify --json`.
 
-/** Whether a region could be asked. */
+/** Whether a region could be queried. */
 export type RegionStatus =
   | { status: 'answered' }
-  /** No node of it answers. */
+  /** No node of the region responds. */
   | { status: 'unreachable'; error: string }
-  /** It answers, and refuses: it may not know the stream yet. */
+  /** The region rejected the request, perhaps because it does not know the stream yet. */
   | { status: 'refused'; error: string };
 
 export type RegionReport = RegionStatus & { region: string };
 
-/** How a copy compares with the others: the worst that is true of it. */
-export type CopyStatus =
+/** How a mirror compares with the others. The most severe status applies. */
+export type MirrorStatus =
   | { status: 'ok' }
-  /** Like the others as far as it goes, but not as far as the longest. */
+  /** The data matches, but ends before that of the longest mirror. */
   | { status: 'behind'; behindBy: bigint }
-  /** Other bytes than the copy that the others are measured by. */
+  /** The data differs from the reference mirror. */
   | { status: 'differs'; differsAt: bigint; from: string }
-  /** What is on its disk does not read back as it was written. */
+  /** The data on disk is corrupt. */
   | { status: 'damaged'; damagedAt: bigint | undefined; damage: string }
   | { status: 'unreachable' }
   | { status: 'refused'; error: string };
 
-export type CopyReport = CopyStatus & {
+export type MirrorReport = MirrorStatus & {
   region: string;
-  /** Undefined: the region could not be asked. */
+  /** `undefined` if the region could not be queried. */
   start: bigint | undefined;
   end: bigint | undefined;
-  /** In hex, over what all copies hold. */
+  /** The hex digest of the common range. */
   digest: string | undefined;
 };
 
 export interface LaneReport {
   partition: number;
-  /** The name of the region that writes it. */
+  /** The name of the lane's origin region. */
   origin: string;
   incarnation: number;
-  /** Whether all copies are alike. */
+  /** Whether all mirrors are identical. */
   agree: boolean;
-  /** In the order of the regions. */
-  copies: readonly CopyReport[];
+  /** One report per region, in the order of `Report.regions`. */
+  copies: readonly MirrorReport[];
 }
 
 export interface Report {
   agree: boolean;
-  /** In the ranges that all regions which answered hold. */
+  /** The number of events in the ranges that all responding regions store. */
   events: bigint;
   stream: string;
   regions: readonly RegionReport[];
-  /** In the order of partition and origin. */
+  /** Lane reports, sorted by partition and origin. */
   lanes: readonly LaneReport[];
 }
 
-export function silentRegions({ regions }: Report): RegionReport[] {
+export function unavailableRegions({ regions }: Report): RegionReport[] {
   return regions.filter(({ status }) => status !== 'answered');
 }
 
-/** Whether time alone may make the copies agree. */
-export function mayHeal({ lanes }: Report): boolean {
+/** Whether the mirrors can still agree later, because none differs or is damaged. */
+export function canConverge({ lanes }: Report): boolean {
   return lanes.every(({ copies }) =>
     copies.every(({ status }) => status !== 'differs' && status !== 'damaged'),
   );

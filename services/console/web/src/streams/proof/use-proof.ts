@@ -1,29 +1,29 @@
-// A proof that is under way, for as long as somebody looks.
+// A hook that runs a verification while its page is open.
 
 import { useCallback, useEffect, useRef, useState } from 'react';
 import { useBackend } from '../../api/backend';
 import { regionNodes } from '../../cluster/region-nodes';
 import type { GetTopologyResponse } from '../../gen/meridian/v1/cluster_pb';
-import type { Source } from '../events/reading';
+import type { StreamRef } from '../events/reading';
 import { type Progress, verify } from './check';
-import { remoteCopies } from './remote-copy';
+import { remoteMirrors } from './remote-copy';
 import type { Report } from './report';
 
-export type Proof =
-  | { is: 'none' }
-  | { is: 'running'; progress: Progress | undefined }
-  | { is: 'done'; report: Report; atMs: number };
+export type VerificationState =
+  | { status: 'none' }
+  | { status: 'running'; progress: Progress | undefined }
+  | { status: 'done'; report: Report; atMs: number };
 
-export function useProof(source: Source, topology: GetTopologyResponse | undefined) {
+export function useVerification(source: StreamRef, topology: GetTopologyResponse | undefined) {
   const { transport } = useBackend();
-  const [proof, setProof] = useState<Proof>({ is: 'none' });
+  const [verification, setVerification] = useState<VerificationState>({ status: 'none' });
   const running = useRef<AbortController>(undefined);
   const stop = useCallback(() => {
     running.current?.abort();
     running.current = undefined;
-    setProof({ is: 'none' });
+    setVerification({ status: 'none' });
   }, []);
-  // The nodes stop reading, too.
+  // Abort on unmount, which also stops the reads on the nodes.
   useEffect(() => () => running.current?.abort(), []);
 
   const start = async () => {
@@ -31,12 +31,12 @@ export function useProof(source: Source, topology: GetTopologyResponse | undefin
     running.current?.abort();
     const own = new AbortController();
     running.current = own;
-    setProof({ is: 'running', progress: undefined });
-    const copies = remoteCopies(transport, source, regionNodes(topology), own.signal);
+    setVerification({ status: 'running', progress: undefined });
+    const copies = remoteMirrors(transport, source, regionNodes(topology), own.signal);
     const report = await verify(source.stream, copies, (progress) => {
-      if (!own.signal.aborted) setProof({ is: 'running', progress });
+      if (!own.signal.aborted) setVerification({ status: 'running', progress });
     });
-    if (!own.signal.aborted) setProof({ is: 'done', report, atMs: Date.now() });
+    if (!own.signal.aborted) setVerification({ status: 'done', report, atMs: Date.now() });
   };
-  return { proof, start, stop };
+  return { verification, start, stop };
 }

@@ -1,31 +1,31 @@
-// A proof in plain words, as `meridian verify` says it.
+// Describes a verification report in the words of `meridian verify`.
 
-import { counted } from '../../text/human';
-import { utc } from '../../text/moments';
+import { pluralise } from '../../text/human';
+import { formatUtc } from '../../text/moments';
 import { writerName } from '../events/item';
-import { type CopyReport, type LaneReport, mayHeal, type Report, silentRegions } from './report';
+import { canConverge, type LaneReport, type MirrorReport, type Report, unavailableRegions } from './report';
 
-/** What it comes to: that some copies differ is another matter than that some are late. */
+/** Summarises the report, distinguishing mirrors that differ from mirrors that are only behind. */
 export function verdict(report: Report): string {
   if (report.agree) {
-    const regions = `${counted(report.regions.length, 'region')} (${report.regions.map(({ region }) => region).join(', ')})`;
+    const regions = `${pluralise(report.regions.length, 'region')} (${report.regions.map(({ region }) => region).join(', ')})`;
     if (report.lanes.length === 0) return `no events yet in ${regions}`;
-    const compared = `${counted(report.events, 'event')} in ${counted(report.lanes.length, 'lane')}`;
+    const compared = `${pluralise(report.events, 'event')} in ${pluralise(report.lanes.length, 'lane')}`;
     const clauses = dropped(report);
     if (clauses === '') return `${compared}, byte-identical in ${regions}`;
     if (report.events === 0n) return `0 events compared${clauses}`;
     return `${compared}, byte-identical in the regions that retain them${clauses}`;
   }
-  if (!mayHeal(report)) return 'the data DIFFERS between regions';
+  if (!canConverge(report)) return 'the data DIFFERS between regions';
   const copies = report.lanes.flatMap((lane) => lane.copies);
   const isBehind = copies.some(({ status }) => status === 'behind');
-  const isSilent =
-    silentRegions(report).length > 0 ||
+  const isUnreachable =
+    unavailableRegions(report).length > 0 ||
     copies.some(({ status }) => status === 'unreachable' || status === 'refused');
-  const why = [isBehind && 'some mirrors are behind', isSilent && 'some regions are unavailable']
+  const reason = [isBehind && 'some mirrors are behind', isUnreachable && 'some regions are unavailable']
     .filter(Boolean)
     .join(' and ');
-  return `cannot complete the verification: ${why}; the data compared so far is identical`;
+  return `cannot complete the verification: ${reason}; the data compared so far is identical`;
 }
 
 /** Clauses about the events that only some regions still keep; empty if all keep the same. */
@@ -41,23 +41,24 @@ function dropped({ lanes, events }: Report): string {
     }
   }
   const clauses = [...byRegion].map(
-    ([name, count]) => `; region ${name} no longer stores ${counted(count, 'event')} (deleted by retention)`,
+    ([name, count]) =>
+      `; region ${name} no longer stores ${pluralise(count, 'event')} (deleted by retention)`,
   );
   if (kept > events && clauses.length > 0) {
-    clauses.push(`; only one region retains ${counted(kept - events, 'event')}`);
+    clauses.push(`; only one region retains ${pluralise(kept - events, 'event')}`);
   }
   return clauses.join('');
 }
 
-/** The incarnation of each region that wrote last: what it wrote before has the number beside the name. */
+/** Returns a function that names a lane's origin, adding `@N` for all but the region's latest incarnation. */
 export function writers({ lanes }: Report): (lane: Pick<LaneReport, 'origin' | 'incarnation'>) => string {
   const last = new Map<string, number>();
   for (const { origin, incarnation } of lanes) last.set(origin, Math.max(incarnation, last.get(origin) ?? 0));
   return ({ origin, incarnation }) => writerName(origin, incarnation, last.get(origin) ?? incarnation);
 }
 
-/** What is wrong with a copy; undefined for what was said of the whole region. */
-export function complaint(copy: CopyReport): string | undefined {
+/** Describes a mirror's problem. `undefined` if it has none, or if its whole region is unreachable. */
+export function describeProblem(copy: MirrorReport): string | undefined {
   switch (copy.status) {
     case 'behind': {
       const holds = copy.start === copy.end ? 'no events yet' : `offsets ${copy.start}..${copy.end}`;
@@ -76,8 +77,8 @@ export function complaint(copy: CopyReport): string | undefined {
   }
 }
 
-/** All that was found out of order, a line each. */
-export function complaints(report: Report): string[] {
+/** Returns one line per problem. */
+export function listProblems(report: Report): string[] {
   const writer = writers(report);
   const ofRegions = report.regions.flatMap((region) => {
     if (region.status === 'refused') return [`region ${region.region} rejected the request: ${region.error}`];
@@ -85,16 +86,16 @@ export function complaints(report: Report): string[] {
   });
   const ofCopies = report.lanes.flatMap((lane) =>
     lane.copies.flatMap((copy) => {
-      const said = complaint(copy);
-      return said === undefined
+      const description = describeProblem(copy);
+      return description === undefined
         ? []
-        : [`partition ${lane.partition} from ${writer(lane)}: region ${copy.region} ${said}`];
+        : [`partition ${lane.partition} from ${writer(lane)}: region ${copy.region} ${description}`];
     }),
   );
   return [...ofRegions, ...ofCopies];
 }
 
-/** The whole result, to be copied into a letter. */
-export function asText(report: Report, atMs: number): string {
-  return [`${report.stream}, ${utc(atMs)}: ${verdict(report)}`, ...complaints(report)].join('\n');
+/** Formats the whole report as text for the clipboard. */
+export function formatReport(report: Report, atMs: number): string {
+  return [`${report.stream}, ${formatUtc(atMs)}: ${verdict(report)}`, ...listProblems(report)].join('\n');
 }

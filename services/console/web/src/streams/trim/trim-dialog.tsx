@@ -1,34 +1,34 @@
 import { useState } from 'react';
-import { useAct } from '../../api/calls';
+import { useRpcMutation } from '../../api/calls';
 import { type Stream, StreamService } from '../../gen/meridian/v1/streams_pb';
-import { count } from '../../text/human';
-import { local, utc } from '../../text/moments';
+import { formatCount } from '../../text/human';
+import { formatLocalTime, formatUtc } from '../../text/moments';
 import { ActionDialog } from '../../ui/action-dialog';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Dialog } from '../../ui/dialog';
-import { State } from '../../ui/state';
+import { StatusBadge } from '../../ui/state';
 import { TextField } from '../../ui/text-field';
-import { TroubleNote } from '../../ui/trouble-note';
-import type { Source } from '../events/reading';
-import { type Losses, lossesText, lostOf } from '../kept/losses';
-import { useLosses } from '../kept/use-losses';
-import { useTenantWords } from '../tenants';
-import { type Before, parseBefore, trimAt, trimWords } from './trim';
+import { ErrorAlert } from '../../ui/trouble-note';
+import type { StreamRef } from '../events/reading';
+import { type DeletionPreview, formatDeletions, totalDueEvents } from '../kept/losses';
+import { useDeletionPreview } from '../kept/use-losses';
+import { useTenantArgs } from '../tenants';
+import { parseTrimPoint, type TrimPoint, trimArgs, trimCursor } from './trim';
 
-/** A node looks into every lane for where a time begins. */
-const PATIENCE_MS = 30_000;
-/** Going on to the question calls nobody. */
-const NO_CALL = { isBusy: false, trouble: undefined };
+/** The node has to search every lane for the time. */
+const TIMEOUT_MS = 30_000;
+/** The first step of the dialog sends no request. */
+const IDLE_MUTATION = { isBusy: false, apiError: undefined };
 
-/** Drops the beginning of a stream: first it says what goes in each region, and then it asks. */
+/** Trims the start of a stream, after a preview of each region's deletions and a confirmation. */
 export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: () => void }) {
-  // The one that the question was about, whoever has its name by the time it is answered.
+  // Pin the stream's ID, in case the name is reused before the user confirms.
   const [{ name, id }] = useState(now);
   const [text, setText] = useState('');
-  const [chosen, setChosen] = useState<Before>();
+  const [selected, setSelected] = useState<TrimPoint>();
   const [isDone, setIsDone] = useState(false);
   const source = { tenant: name?.tenant ?? '', stream: name?.stream ?? '' };
-  const ofTenant = useTenantWords(source.tenant);
+  const tenantArgs = useTenantArgs(source.tenant);
   if (isDone) {
     return (
       <Dialog title={`Stream ${source.stream} trimmed`} onClose={onClose}>
@@ -43,28 +43,28 @@ export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: 
       </Dialog>
     );
   }
-  if (chosen !== undefined) {
+  if (selected !== undefined) {
     return (
-      <Question
+      <TrimConfirmDialog
         source={source}
         id={id}
-        before={chosen}
-        onBack={() => setChosen(undefined)}
+        before={selected}
+        onBack={() => setSelected(undefined)}
         onDone={() => setIsDone(true)}
         onClose={onClose}
       />
     );
   }
-  const before = parseBefore(text, Date.now());
-  const isWrong = typeof before === 'string';
+  const before = parseTrimPoint(text, Date.now());
+  const isInvalid = typeof before === 'string';
   return (
     <ActionDialog
       title={`Trim ${source.stream}`}
       verb="Preview trim"
-      command={isWrong ? undefined : [...trimWords(source.stream, before), '--dry-run', ...ofTenant]}
-      isReady={!isWrong}
-      act={NO_CALL}
-      onRun={() => !isWrong && setChosen(before)}
+      command={isInvalid ? undefined : [...trimArgs(source.stream, before), '--dry-run', ...tenantArgs]}
+      isReady={!isInvalid}
+      mutation={IDLE_MUTATION}
+      onRun={() => !isInvalid && setSelected(before)}
       onClose={onClose}
     >
       <p>
@@ -74,7 +74,7 @@ export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: 
       <TextField
         label="Delete events before"
         hint="A cursor, or the time at which the cluster received the events: for example -30d, now, 2024-03-04 or 2024-03-04T12:00:00Z. Times without a time zone are UTC."
-        error={isWrong && text.trim() !== '' ? before : undefined}
+        error={isInvalid && text.trim() !== '' ? before : undefined}
         isRequired
         value={text}
         onChange={setText}
@@ -83,40 +83,40 @@ export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: 
   );
 }
 
-interface QuestionProps {
-  source: Source;
+interface TrimConfirmDialogProps {
+  source: StreamRef;
   id: bigint;
-  before: Before;
+  before: TrimPoint;
   onBack: () => void;
   onDone: () => void;
   onClose: () => void;
 }
 
-function Question({ source, id, before, onBack, onDone, onClose }: QuestionProps) {
-  const trim = useAct(StreamService.method.trimStream);
-  const ofTenant = useTenantWords(source.tenant);
+function TrimConfirmDialog({ source, id, before, onBack, onDone, onClose }: TrimConfirmDialogProps) {
+  const trim = useRpcMutation(StreamService.method.trimStream);
+  const tenantArgs = useTenantArgs(source.tenant);
   const whatIf =
     before.at === 'time'
       ? ({ case: 'receivedBeforeMs', value: BigInt(before.ms) } as const)
       : ({ case: 'trimmedBefore', value: before.cursor } as const);
-  const losses = useLosses({ stream: source, whatIf }, { timeoutMs: PATIENCE_MS });
+  const losses = useDeletionPreview({ stream: source, whatIf }, { timeoutMs: TIMEOUT_MS });
   const isKnown = losses.isSettled && losses.answers.length > 0;
-  const at = isKnown ? trimAt(id, before, losses) : undefined;
+  const at = isKnown ? trimCursor(id, before, losses) : undefined;
   const cursor = typeof at === 'string' ? undefined : at;
   return (
     <ActionDialog
       title={`Trim ${source.stream}?`}
       verb="Trim permanently"
-      command={[...trimWords(source.stream, before), ...ofTenant]}
+      command={[...trimArgs(source.stream, before), ...tenantArgs]}
       confirm={source.stream}
       isReady={cursor !== undefined}
-      act={trim}
+      mutation={trim}
       onRun={() => cursor !== undefined && trim.run({ stream: source, before: cursor }, onDone)}
       onClose={onClose}
     >
       <p>
         {before.at === 'time'
-          ? `Events received before ${local(before.ms)} local time (${utc(before.ms)})`
+          ? `Events received before ${formatLocalTime(before.ms)} local time (${formatUtc(before.ms)})`
           : 'Events before this cursor'}{' '}
         will be deleted in every region, even if they have not been consumed. Only whole batches are deleted.
       </p>
@@ -128,17 +128,17 @@ function Question({ source, id, before, onBack, onDone, onClose }: QuestionProps
           rowKey={({ region }) => region}
         />
       )}
-      <TroubleNote trouble={losses.trouble} />
+      <ErrorAlert apiError={losses.apiError} />
       <p role="status" className={typeof at === 'string' ? 'wrong' : undefined}>
-        {!losses.isSettled && losses.trouble === undefined && 'Querying all regions…'}
+        {!losses.isSettled && losses.apiError === undefined && 'Querying all regions…'}
         {typeof at === 'string' && at}
-        {cursor !== undefined && `This permanently deletes ${lossesText(losses)}.`}
+        {cursor !== undefined && `This permanently deletes ${formatDeletions(losses)}.`}
       </p>
       <div className="row">
         <button type="button" className="small" disabled={trim.isBusy} onClick={onBack}>
           Change time or cursor
         </button>
-        <button type="button" className="small" onClick={losses.again}>
+        <button type="button" className="small" onClick={losses.refetch}>
           Refresh preview
         </button>
       </div>
@@ -148,17 +148,17 @@ function Question({ source, id, before, onBack, onDone, onClose }: QuestionProps
 
 interface Row {
   region: string;
-  /** Absent: it does not say. */
-  events?: { going: bigint; staying: bigint };
+  /** Missing if the region did not respond. */
+  events?: { deleted: bigint; retained: bigint };
 }
 
-function rows({ answers, silent }: Losses): Row[] {
-  const said = answers.map((answer) => {
-    const going = lostOf(answer);
-    const all = answer.lanes.reduce((sum, { first, next }) => sum + next - first, 0n);
-    return { region: answer.region, events: { going, staying: all - going } };
+function rows({ answers: responses, unreachable }: DeletionPreview): Row[] {
+  const regionRows = responses.map((response) => {
+    const deleted = totalDueEvents(response);
+    const all = response.lanes.reduce((sum, { first, next }) => sum + next - first, 0n);
+    return { region: response.region, events: { deleted, retained: all - deleted } };
   });
-  return [...said, ...silent.map((region) => ({ region }))];
+  return [...regionRows, ...unreachable.map((region) => ({ region }))];
 }
 
 const COLUMNS: Column<Row>[] = [
@@ -167,12 +167,13 @@ const COLUMNS: Column<Row>[] = [
     id: 'going',
     header: 'Events deleted',
     numeric: true,
-    cell: ({ events }) => (events ? count(events.going) : <State tone="bad">unreachable</State>),
+    cell: ({ events }) =>
+      events ? formatCount(events.deleted) : <StatusBadge tone="bad">unreachable</StatusBadge>,
   },
   {
     id: 'staying',
     header: 'Events retained',
     numeric: true,
-    cell: ({ events }) => (events ? count(events.staying) : '–'),
+    cell: ({ events }) => (events ? formatCount(events.retained) : '–'),
   },
 ];

@@ -4,7 +4,7 @@ import { RouterProvider } from '@tanstack/react-router';
 import { StrictMode } from 'react';
 import { createRoot } from 'react-dom/client';
 import { BackendProvider } from './api/backend';
-import { sameOriginBackend } from './api/this-origin';
+import { sameOriginBackend } from './api/same-origin';
 import { CacheProvider } from './app/cache';
 import { router } from './router';
 import './theme/tokens.css';

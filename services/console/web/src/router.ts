@@ -8,7 +8,7 @@ import { billingRoutes } from './billing/routes';
 import { nodeRoute } from './node/routes';
 import { regionRoute } from './region/routes';
 import { streamsRoutes } from './streams/routes';
-import { overviewRoute } from './world/routes';
+import { overviewRoute } from './overview/routes';
 
 const routeTree = rootRoute.addChildren([
   overviewRoute,

@@ -1,9 +1,9 @@
 // A store that follows the audit stream and publishes snapshots for the audit page.
 
 import type { StoredEvent } from '../gen/meridian/v1/events_pb';
-import type { Subscription, SubscriptionListener } from '../streams/events/reading';
+import type { Subscription, SubscriptionListener } from '../streams/events/subscription';
 import { decodeUtf8Lossy } from '../streams/events/text';
-import { type AuditRecord, AuditRecords } from './audit-calls';
+import { type AuditRecord, AuditRecords } from './audit-records';
 
 /** Enough for a few months of changes. */
 const MAX_RECORDS = 20_000;

@@ -1,9 +1,9 @@
 import { useMemo } from 'react';
 import type { Pages } from '../api/pages';
 import { matchesSearch } from '../node/matching';
-import { pluralise } from '../text/human';
+import { pluralise } from '../text/format';
 import { type Column, DataTable } from '../ui/data-table';
-import { StaleDataNotice } from '../ui/old-note';
+import { StaleDataNotice } from '../ui/stale-data-notice';
 import { EmptyState, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
 import type { ListSearch } from './search';

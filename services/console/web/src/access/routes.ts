@@ -8,7 +8,7 @@ const whoRoute = createRoute({
   getParentRoute,
   path: '/access',
   validateSearch: parsePermissionCheck,
-  component: lazyRouteComponent(() => import('./who-page'), 'IdentityPage'),
+  component: lazyRouteComponent(() => import('./identity-page'), 'IdentityPage'),
 });
 
 const accountsRoute = createRoute({

@@ -1,6 +1,6 @@
 // URL search parameters of the Access pages.
 
-import { enumParam, textParam } from '../text/address';
+import { enumParam, textParam } from '../text/search-params';
 import { PERMISSIONS, type Permission } from './roles';
 
 type Search = Record<string, unknown>;

@@ -19,7 +19,7 @@ import {
 } from '@tanstack/react-query';
 import { useBackend } from './backend';
 import { useSession } from './session';
-import { type ApiError, isPermanentError, needsLogin, toApiError } from './trouble';
+import { type ApiError, isPermanentError, needsLogin, toApiError } from './errors';
 
 /** The request header that routes a call to a specific node. */
 export const NODE_HEADER = 'meridian-node';

@@ -13,7 +13,7 @@ import { useCallback, useEffect, useMemo } from 'react';
 import { useBackend } from './backend';
 import { call } from './calls';
 import { useSession } from './session';
-import { type ApiError, isPermanentError, toApiError } from './trouble';
+import { type ApiError, isPermanentError, toApiError } from './errors';
 
 export interface Page<Row> {
   rows: readonly Row[];

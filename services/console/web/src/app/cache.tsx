@@ -3,7 +3,7 @@
 import { MutationCache, QueryCache, QueryClient, QueryClientProvider } from '@tanstack/react-query';
 import { type ReactNode, useState } from 'react';
 import { SESSION_KEY } from '../api/session';
-import { needsLogin } from '../api/trouble';
+import { needsLogin } from '../api/errors';
 
 export function CacheProvider({ children }: { children: ReactNode }) {
   const [cache] = useState(newCache);

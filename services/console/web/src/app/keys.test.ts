@@ -1,5 +1,5 @@
 import { expect, test } from 'vitest';
-import { textColourOn } from './ink';
+import { textColourOn } from './contrast';
 import { shortcutAction } from './keys';
 
 test('maps key sequences to pages', () => {

@@ -7,7 +7,7 @@ import { useSession } from '../api/session';
 import { type Environment, LoginError } from '../api/sessions';
 import { Dialog } from '../ui/dialog';
 import { Field } from '../ui/field';
-import { textColourOn } from './ink';
+import { textColourOn } from './contrast';
 
 export function LoginPage({ environment }: { environment: Environment | null }) {
   return (

@@ -8,7 +8,7 @@ import { useBackend } from '../api/backend';
 import { usePermission } from '../api/permissions';
 import { useSession } from '../api/session';
 import type { Session } from '../api/sessions';
-import { textColourOn } from './ink';
+import { textColourOn } from './contrast';
 import { LoginDialog, LoginPage } from './login';
 import { Shortcuts } from './shortcuts';
 import { ThemeSwitch } from './theme-switch';

@@ -1,4 +1,4 @@
-import { enumParam } from '../text/address';
+import { enumParam } from '../text/search-params';
 import { setTheme, useTheme } from './theme';
 
 export function ThemeSwitch() {

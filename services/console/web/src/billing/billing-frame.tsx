@@ -1,8 +1,8 @@
 import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
 import { EmptyState, Page } from '../ui/page';
-import { ErrorAlert } from '../ui/trouble-note';
-import { type BillingAccess, useBillingAccess, useOrganisations } from './reads';
+import { ErrorAlert } from '../ui/error-alert';
+import { type BillingAccess, useBillingAccess, useOrganisations } from './queries';
 
 const TABS = [
   ['/billing', 'Usage', undefined],

@@ -7,15 +7,15 @@ import type { Budget } from '../gen/meridian/v1/terms_pb';
 import { labelsText, nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
 import { amountError, formatMoney, parseDecimal, percentage } from './decimal';
 import { DEFAULT_THRESHOLDS, labelArgs, labelsLine, parseEditedLabels, parseThresholds } from './forms';
-import { RequireMetering } from './metered';
-import { DialogButton, LinesField, NameSelect, PercentBar, RowButtons } from './parts';
-import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './reads';
-import { useBillingSearch } from './use-address';
+import { RequireMetering } from './require-metering';
+import { DialogButton, LinesField, NameSelect, PercentBar, RowButtons } from './components';
+import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 type Row = BudgetStanding & { budget: Budget };
 

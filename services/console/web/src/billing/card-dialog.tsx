@@ -5,11 +5,11 @@ import type { RateCard } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import { Field } from '../ui/field';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
-import { ErrorAlert } from '../ui/trouble-note';
-import { LinesField } from './parts';
-import { BILLING } from './reads';
+import { ErrorAlert } from '../ui/error-alert';
+import { LinesField } from './components';
+import { BILLING } from './queries';
 
 const MAX_BYTES = 64 * 1024;
 const EXAMPLE = `currency = "EUR"

@@ -2,17 +2,17 @@ import { useNavigate, useParams } from '@tanstack/react-router';
 import { useRpcMutation, useRpcQuery } from '../api/calls';
 import { useHasPermission } from '../api/permissions';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
-import { downloadFile } from '../streams/events/save';
+import { downloadFile } from '../streams/events/download';
 import { ActionDialog } from '../ui/action-dialog';
-import { DescriptionList } from '../ui/facts';
+import { DescriptionList } from '../ui/description-list';
 import { EmptyState, Panel } from '../ui/page';
 import { Time } from '../ui/time';
 import styles from './billing.module.css';
 import { BillingFrame } from './billing-frame';
 import { CardDialog } from './card-dialog';
-import { DialogButton, Loaded, NameSelect } from './parts';
-import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './reads';
-import { useBillingSearch } from './use-address';
+import { DialogButton, Loaded, NameSelect } from './components';
+import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 /** The most versions listed in the selector. The URL accepts any version. */
 const MAX_VERSIONS = 1000;

@@ -6,9 +6,9 @@ import type { Column } from '../ui/data-table';
 import { Time } from '../ui/time';
 import { BillingFrame } from './billing-frame';
 import { CardDialog } from './card-dialog';
-import { DialogButton } from './parts';
-import { useCards } from './reads';
-import { useBillingSearch } from './use-address';
+import { DialogButton } from './components';
+import { useCards } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 const key = ({ name }: RateCard) => name;
 const searchTexts = ({ name, currency }: RateCard) => [name, currency];

@@ -2,7 +2,7 @@
 
 import type { QuotaStanding } from '../gen/meridian/v1/billing_pb';
 import { parseSize, sizeText } from '../streams/retention';
-import { formatBytes, formatCount } from '../text/human';
+import { formatBytes, formatCount } from '../text/format';
 
 /** `name` is how a node reports a reached limit, and `flag` is its CLI option. */
 export const LIMITS = [

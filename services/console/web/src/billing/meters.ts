@@ -1,6 +1,6 @@
 // The usage meters and the formatting of their counts.
 
-import { formatBytes, formatCount } from '../text/human';
+import { formatBytes, formatCount } from '../text/format';
 import { groupDigits } from './decimal';
 
 export const METERS = ['ingress', 'egress', 'transfer', 'storage', 'streams', 'requests'] as const;

@@ -12,8 +12,8 @@ import {
   organisationArgs,
   parseOrganisationForm,
 } from './forms';
-import { Checkbox, LinesField, NameSelect } from './parts';
-import { BILLING, useCards, useMetering } from './reads';
+import { Checkbox, LinesField, NameSelect } from './components';
+import { BILLING, useCards, useMetering } from './queries';
 
 /**
  * Creates or edits an organisation. An edit expects the version that filled the form, so it cannot overwrite

@@ -3,15 +3,15 @@ import { useRpcQuery } from '../api/calls';
 import { useHasPermission } from '../api/permissions';
 import type { Organisation, OrganisationTenant } from '../gen/meridian/v1/terms_pb';
 import { type Column, DataTable } from '../ui/data-table';
-import { DescriptionList } from '../ui/facts';
+import { DescriptionList } from '../ui/description-list';
 import { EmptyState, Panel } from '../ui/page';
 import { Time } from '../ui/time';
 import { BillingFrame } from './billing-frame';
 import { labelsLine } from './forms';
 import { DeleteOrganisationDialog, OrganisationDialog } from './organisation-dialogs';
-import { DialogButton, Loaded } from './parts';
-import { BILLING } from './reads';
-import { useBillingSearch } from './use-address';
+import { DialogButton, Loaded } from './components';
+import { BILLING } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 /** Shows an organisation's tenants, owners, labels and rate card. */
 export function OrganisationPage() {

@@ -2,14 +2,14 @@ import { Link } from '@tanstack/react-router';
 import { ListPanel } from '../access/list-panel';
 import { useHasPermission } from '../api/permissions';
 import type { Organisation } from '../gen/meridian/v1/terms_pb';
-import { formatCount } from '../text/human';
+import { formatCount } from '../text/format';
 import type { Column } from '../ui/data-table';
 import { BillingFrame } from './billing-frame';
 import { labelsLine } from './forms';
 import { OrganisationDialog } from './organisation-dialogs';
-import { DialogButton, OptionalName } from './parts';
-import { useOrganisations } from './reads';
-import { useBillingSearch } from './use-address';
+import { DialogButton, OptionalName } from './components';
+import { useOrganisations } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 const key = ({ name }: Organisation) => name;
 const searchTexts = (entry: Organisation) => [

@@ -8,7 +8,7 @@ import { nameError } from '../streams/settings';
 import { SYSTEM_TENANT, useTenants } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
 import { percentage } from './decimal';
@@ -29,9 +29,9 @@ import {
   parseLimit,
 } from './limits';
 import { capitalise } from './meters';
-import { DialogButton, PercentBar, RowButtons } from './parts';
-import { BILLING, useMetering } from './reads';
-import { useBillingSearch } from './use-address';
+import { DialogButton, PercentBar, RowButtons } from './components';
+import { BILLING, useMetering } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 const key = ({ holder, limit }: LimitRow) => `${holder} ${limit.flag}`;
 const usedPercent = ({ used, max }: LimitRow) => (used === undefined ? undefined : percentage(used, max));

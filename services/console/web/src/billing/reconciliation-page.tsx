@@ -6,18 +6,18 @@ import type {
   UsageDifference,
 } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
-import { pluralise } from '../text/human';
+import { pluralise } from '../text/format';
 import { type Column, DataTable } from '../ui/data-table';
 import { EmptyState, Panel } from '../ui/page';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { Time } from '../ui/time';
 import styles from './billing.module.css';
 import { BillingFrame } from './billing-frame';
 import { groupDigits } from './decimal';
-import { RequireMetering } from './metered';
-import { Loaded, MonthFilter } from './parts';
-import { BILLING, USAGE_QUERY_OPTIONS } from './reads';
-import { useBillingSearch } from './use-address';
+import { RequireMetering } from './require-metering';
+import { Loaded, MonthFilter } from './components';
+import { BILLING, USAGE_QUERY_OPTIONS } from './queries';
+import { useBillingSearch } from './use-billing-search';
 
 /** Shows whether the usage counts of gateways, logs, regions and invoices agree. */
 export function ReconciliationPage() {

@@ -1,7 +1,7 @@
 // URL search parameters of the Billing pages. They are shared, so that a month or an organisation carries
 // over between pages.
 
-import { enumParam, positiveIntParam, textParam } from '../text/address';
+import { enumParam, positiveIntParam, textParam } from '../text/search-params';
 import { METERS, type Meter } from './meters';
 import { isMonth } from './months';
 

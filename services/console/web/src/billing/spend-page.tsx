@@ -6,19 +6,19 @@ import type { CostRow, GetCostResponse } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
 import { ChoiceField } from '../ui/choice-field';
 import type { Column } from '../ui/data-table';
-import { DescriptionList } from '../ui/facts';
+import { DescriptionList } from '../ui/description-list';
 import { EmptyState, Panel } from '../ui/page';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { BillingFrame } from './billing-frame';
 import { DayChart } from './day-chart';
 import { formatMoney, parseDecimal, percentage } from './decimal';
-import { RequireMetering } from './metered';
+import { RequireMetering } from './require-metering';
 import { capitalise, METERS } from './meters';
 import { monthBounds, projectMonthEnd } from './months';
-import { ExclusionList, Loaded, MonthFilter, OptionalName, OrganisationFilter, PercentBar } from './parts';
-import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from './reads';
+import { ExclusionList, Loaded, MonthFilter, OptionalName, OrganisationFilter, PercentBar } from './components';
+import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from './queries';
 import { DIMENSIONS } from './search';
-import { useBillingSearch } from './use-address';
+import { useBillingSearch } from './use-billing-search';
 
 type Filters = Record<'month' | 'organisation', string>;
 

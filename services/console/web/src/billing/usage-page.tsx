@@ -5,18 +5,18 @@ import { usePages } from '../api/pages';
 import type { RegionWatermark, UsageAdjustment, UsageRow } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
 import { useTenants } from '../streams/tenants';
-import { formatDuration } from '../text/human';
+import { formatDuration } from '../text/format';
 import { ChoiceField } from '../ui/choice-field';
 import { type Column, DataTable } from '../ui/data-table';
-import { DescriptionList } from '../ui/facts';
+import { DescriptionList } from '../ui/description-list';
 import { Panel } from '../ui/page';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
-import { useDebouncedInput } from '../ui/use-typing';
+import { useDebouncedInput } from '../ui/use-debounced-input';
 import { BillingFrame } from './billing-frame';
 import { DayChart, type DayValue } from './day-chart';
-import { RequireMetering } from './metered';
+import { RequireMetering } from './require-metering';
 import { capitalise, formatQuantity, METERS, parseCount } from './meters';
 import { monthBounds } from './months';
 import {
@@ -27,10 +27,10 @@ import {
   OptionalName,
   OrganisationFilter,
   Quantity,
-} from './parts';
-import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, withoutPlaceholder } from './reads';
+} from './components';
+import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, withoutPlaceholder } from './queries';
 import { DIMENSIONS, dimensionsOf } from './search';
-import { useBillingSearch } from './use-address';
+import { useBillingSearch } from './use-billing-search';
 
 /** The usage filters. An empty string matches everything. */
 type Filters = Record<'month' | 'organisation' | 'tenant' | 'stream' | 'region', string>;

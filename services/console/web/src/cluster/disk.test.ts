@@ -1,7 +1,7 @@
 import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { NodeUsageSchema } from '../gen/meridian/v1/cluster_pb';
-import { formatLocalDate } from '../text/moments';
+import { formatLocalDate } from '../text/timestamps';
 import { firstToFill, formatDiskFull } from './disk';
 
 const HOUR = 3_600_000;

@@ -1,8 +1,8 @@
 // Formats disk usage and forecasts of when a disk will be full.
 
 import type { NodeUsage } from '../gen/meridian/v1/cluster_pb';
-import { formatDuration } from '../text/human';
-import { formatLocalDate } from '../text/moments';
+import { formatDuration } from '../text/format';
+import { formatLocalDate } from '../text/timestamps';
 
 /** A disk that fills within this time needs attention today. */
 const FULL_SOON_MS = 24n * 3_600_000n;

@@ -1,6 +1,6 @@
 import { Link } from '@tanstack/react-router';
-import { pluralise } from '../text/human';
-import { StatusBadge } from '../ui/state';
+import { pluralise } from '../text/format';
+import { StatusBadge } from '../ui/status-badge';
 
 /** A warning that a region missed events, linked to the list of gaps. */
 export function MissedLink({ region, events }: { region: string; events: number }) {

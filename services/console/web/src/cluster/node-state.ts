@@ -1,7 +1,7 @@
 // A node's state, as `meridian node list` shows it.
 
 import type { Node } from '../gen/meridian/v1/cluster_pb';
-import type { Tone } from '../ui/state';
+import type { Tone } from '../ui/status-badge';
 
 export type NodeState = 'joining' | 'not joined' | 'cut off' | 'dead' | 'draining' | 'live' | 'unknown';
 

@@ -6,7 +6,7 @@ import { useCallback, useMemo } from 'react';
 import { useBackend } from '../api/backend';
 import type { CallOptions } from '../api/calls';
 import { useSession } from '../api/session';
-import { type ApiError, isPermanentError, toApiError } from '../api/trouble';
+import { type ApiError, isPermanentError, toApiError } from '../api/errors';
 import { type RegionNodes, regionNodes } from './region-nodes';
 import { useTopology } from './use-topology';
 

@@ -1,6 +1,6 @@
 import { createRoute, lazyRouteComponent } from '@tanstack/react-router';
 import { rootRoute } from '../app/root-route';
-import { enumParam, positiveIntParam, textParam } from '../text/address';
+import { enumParam, positiveIntParam, textParam } from '../text/search-params';
 
 export interface NodeSearch {
   /** The node to show. Defaults to the node that served the page. */

@@ -3,7 +3,7 @@
 import { atSentenceStart, formatList, type NodeNames } from '../cluster/node-names';
 import { nodeState } from '../cluster/node-state';
 import type { Node } from '../gen/meridian/v1/cluster_pb';
-import { pluralise } from '../text/human';
+import { pluralise } from '../text/format';
 import type { ShardRow } from './shards';
 
 export interface Forecast {

@@ -3,9 +3,9 @@ import { lazy, Suspense } from 'react';
 import { useHasPermission } from '../api/permissions';
 import { firstToFill, formatDiskFull } from '../cluster/disk';
 import { bucketMaxima, HOUR_MS } from '../cluster/history';
-import { isUnreachable, regionDataAtRisk } from '../cluster/loss';
+import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { MissedLink } from '../cluster/missed-link';
-import { useRetainedData } from '../cluster/use-held';
+import { useRetainedData } from '../cluster/use-retained-data';
 import type { RegionSample } from '../gen/meridian/v1/cluster_pb';
 import {
   formatByteRate,
@@ -14,11 +14,11 @@ import {
   formatDuration,
   formatEventRate,
   pluralise,
-} from '../text/human';
-import { DescriptionList } from '../ui/facts';
-import { StaleDataNotice } from '../ui/old-note';
+} from '../text/format';
+import { DescriptionList } from '../ui/description-list';
+import { StaleDataNotice } from '../ui/stale-data-notice';
 import { EmptyState, Page, Panel } from '../ui/page';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import { RegionActionDialog } from './actions';
 import { NodesTable } from './nodes-table';
 import type { Action } from './region-search';
@@ -26,7 +26,7 @@ import { ShardsTable } from './shards-table';
 import { useRegion } from './use-region';
 
 const route = getRouteApi('/regions/$region');
-const TimeSeriesChart = lazy(async () => ({ default: (await import('../ui/series')).TimeSeriesChart }));
+const TimeSeriesChart = lazy(async () => ({ default: (await import('../ui/time-series-chart')).TimeSeriesChart }));
 const BUCKET_COUNT = 120;
 
 /** Shows a region's nodes and shards, and the operations on them. */

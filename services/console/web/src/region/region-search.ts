@@ -1,6 +1,6 @@
 // URL search parameters of the region page: the open dialog and the sort order.
 
-import { enumParam, positiveIntParam, textParam } from '../text/address';
+import { enumParam, positiveIntParam, textParam } from '../text/search-params';
 
 export const ACTIONS = ['drain', 'undo', 'move', 'replace', 'remove', 'restore', 'replicas'] as const;
 

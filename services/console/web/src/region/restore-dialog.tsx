@@ -3,7 +3,7 @@ import { type QueryResult, useNodeQueries, useRpcMutation } from '../api/calls';
 import { atSentenceStart, formatList, type NodeNames } from '../cluster/node-names';
 import { nodeState } from '../cluster/node-state';
 import { ClusterService, type Node } from '../gen/meridian/v1/cluster_pb';
-import { formatBytes, formatCount, pluralise } from '../text/human';
+import { formatBytes, formatCount, pluralise } from '../text/format';
 import { ActionDialog } from '../ui/action-dialog';
 import type { ActionProps } from './actions';
 import { type NodeReport, planRestore, type RestorePlan } from './restore-plan';

@@ -1,8 +1,8 @@
 import { useMemo } from 'react';
 import type { NodeNames } from '../cluster/node-names';
-import { formatCount, pluralise } from '../text/human';
+import { formatCount, pluralise } from '../text/format';
 import { type Column, DataTable } from '../ui/data-table';
-import { StatusBadge } from '../ui/state';
+import { StatusBadge } from '../ui/status-badge';
 import type { Replica, ShardRow } from './shards';
 
 interface ShardsTableProps {

@@ -5,7 +5,7 @@ import { type QueryResult, useNodeQueries, useRpcQuery } from '../api/calls';
 import type { Overview } from '../cluster/history';
 import { nodeState, pickRegionNode } from '../cluster/node-state';
 import { useNodeNames } from '../cluster/use-node-names';
-import { useOverview } from '../cluster/use-world';
+import { useOverview } from '../cluster/use-overview';
 import { ClusterService, type GetTopologyResponse, type WorldRegion } from '../gen/meridian/v1/cluster_pb';
 import type { RegionSnapshot } from './forecast';
 import { shardRows } from './shards';

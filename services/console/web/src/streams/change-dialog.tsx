@@ -1,11 +1,11 @@
 import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
 import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
-import { formatLocalDate } from '../text/moments';
+import { formatLocalDate } from '../text/timestamps';
 import { ActionDialog } from '../ui/action-dialog';
-import { ErrorAlert } from '../ui/trouble-note';
-import { formatDeletions } from './kept/losses';
-import { useDeletionPreview } from './kept/use-losses';
+import { ErrorAlert } from '../ui/error-alert';
+import { formatDeletions } from './retention-status/deletion-preview';
+import { useDeletionPreview } from './retention-status/use-deletion-preview';
 import { LabelsField } from './labels-field';
 import { minRegionsError, minRegionsText, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';

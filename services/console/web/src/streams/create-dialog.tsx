@@ -13,7 +13,7 @@ import { ageError, parseRetention, sizeError } from './retention';
 import { RetentionFields } from './retention-fields';
 import { createArgs, nameError, parseLabels, partitionsError } from './settings';
 import { useTenantArgs } from './tenants';
-import { UnconfirmedNodes } from './unheard';
+import { UnconfirmedNodes } from './unconfirmed-nodes';
 
 /** How long the node may wait for other nodes to confirm a change. */
 export const PROPAGATION_TIMEOUT_MS = 5000n;

@@ -3,13 +3,13 @@ import { useState } from 'react';
 import { useRpcMutation, useRpcQuery } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { type Stream, StreamService, type UnheardNode } from '../gen/meridian/v1/streams_pb';
-import { formatBytes, pluralise } from '../text/human';
+import { formatBytes, pluralise } from '../text/format';
 import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
 import { PROPAGATION_TIMEOUT_MS } from './create-dialog';
-import { sampleSizes } from './growth';
+import { sampleSizes } from './publish-rate';
 import { useTenantArgs } from './tenants';
-import { UnconfirmedNodes } from './unheard';
+import { UnconfirmedNodes } from './unconfirmed-nodes';
 
 export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose: () => void }) {
   // Pin the stream's ID, in case the name is reused before the user confirms.

@@ -1,6 +1,6 @@
 // Parses and formats the minimum number of regions for acknowledgement, and builds its CLI argument.
 
-import { pluralise } from '../text/human';
+import { pluralise } from '../text/format';
 
 /** The maximum number of nodes in a cluster. The node checks the actual number of regions. */
 const MAX_REGIONS = 32_767;

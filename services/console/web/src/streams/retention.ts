@@ -1,7 +1,7 @@
 // Parses and formats a stream's retention limits, and builds the equivalent CLI arguments.
 
 import type { StreamSettings } from '../gen/meridian/v1/streams_pb';
-import { formatBytes, formatDuration } from '../text/human';
+import { formatBytes, formatDuration } from '../text/format';
 
 /** A missing value means no limit. */
 export type Retention = Pick<StreamSettings, 'retentionMs' | 'retentionBytes'>;

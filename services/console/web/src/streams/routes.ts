@@ -51,7 +51,7 @@ const proofRoute = createRoute({
   getParentRoute,
   path: '/streams/$tenant/$stream/proof',
   validateSearch: parseStream,
-  component: lazyRouteComponent(() => import('./proof/proof-page'), 'VerificationPage'),
+  component: lazyRouteComponent(() => import('./verification/verification-page'), 'VerificationPage'),
 });
 
 export const streamsRoutes = [

@@ -1,6 +1,6 @@
 // URL search parameters of the Streams pages.
 
-import { enumParam, flagParam, positiveIntParam, textParam } from '../text/address';
+import { enumParam, flagParam, positiveIntParam, textParam } from '../text/search-params';
 
 type Search = Record<string, unknown>;
 

@@ -2,7 +2,7 @@ import { type FormEvent, type ReactNode, useId, useState } from 'react';
 import type { RpcMutation } from '../api/calls';
 import { CommandLine } from './command-line';
 import { Dialog } from './dialog';
-import { ErrorAlert } from './trouble-note';
+import { ErrorAlert } from './error-alert';
 
 interface ActionDialogProps {
   title: string;

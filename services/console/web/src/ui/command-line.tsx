@@ -1,4 +1,4 @@
-import { useEndpointArgs } from '../api/endpoint-words';
+import { useEndpointArgs } from '../api/endpoint-args';
 import { formatCommand, pipedCommand } from '../text/command';
 import { CopyButton } from './copy-button';
 

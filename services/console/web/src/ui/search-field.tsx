@@ -1,5 +1,5 @@
 import { Icon } from './icon';
-import { useDebouncedInput } from './use-typing';
+import { useDebouncedInput } from './use-debounced-input';
 
 interface SearchFieldProps {
   label: string;

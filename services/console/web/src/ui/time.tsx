@@ -1,4 +1,4 @@
-import { formatLocalTime, formatUtc } from '../text/moments';
+import { formatLocalTime, formatUtc } from '../text/timestamps';
 
 interface TimeProps {
   /** The time in epoch milliseconds. */

@@ -7,7 +7,7 @@ import { ChoiceField } from '../../ui/choice-field';
 import { TextField } from '../../ui/text-field';
 import { amountError, formatMoney, parseDecimal } from '../decimal';
 import { option } from '../forms';
-import { BILLING } from '../reads';
+import { BILLING } from '../queries';
 
 /** Issues a credit note for all or part of an invoice. */
 export function CreditDialog({

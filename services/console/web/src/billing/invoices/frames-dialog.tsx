@@ -2,16 +2,16 @@ import { useMemo } from 'react';
 import { usePages } from '../../api/pages';
 import type { LineFrame } from '../../gen/meridian/v1/billing_pb';
 import type { Invoice, InvoiceLine } from '../../gen/meridian/v1/invoice_pb';
-import { pluralise } from '../../text/human';
+import { pluralise } from '../../text/format';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Dialog } from '../../ui/dialog';
-import { StatusBadge } from '../../ui/state';
+import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
-import { ErrorAlert } from '../../ui/trouble-note';
+import { ErrorAlert } from '../../ui/error-alert';
 import { groupDigits } from '../decimal';
 import { formatExactCount, parseCount } from '../meters';
-import { OptionalName } from '../parts';
-import { BILLING, REPLAY_OPTIONS, withoutPlaceholder } from '../reads';
+import { OptionalName } from '../components';
+import { BILLING, REPLAY_OPTIONS, withoutPlaceholder } from '../queries';
 
 type Row = LineFrame & { at: number };
 

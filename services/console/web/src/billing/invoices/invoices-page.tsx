@@ -10,11 +10,11 @@ import { Panel } from '../../ui/page';
 import { Time } from '../../ui/time';
 import { BillingFrame } from '../billing-frame';
 import { formatMoney, parseDecimal } from '../decimal';
-import { RequireMetering } from '../metered';
+import { RequireMetering } from '../require-metering';
 import { monthOf } from '../months';
-import { DialogButton, MonthFilter, OrganisationFilter } from '../parts';
-import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from '../reads';
-import { useBillingSearch } from '../use-address';
+import { DialogButton, MonthFilter, OrganisationFilter } from '../components';
+import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from '../queries';
+import { useBillingSearch } from '../use-billing-search';
 import { NumberLink } from './number-link';
 import { SealDialog } from './seal-dialog';
 

@@ -2,13 +2,13 @@ import { useState } from 'react';
 import { useRpcMutation } from '../../api/calls';
 import type { SealInvoicesResponse } from '../../gen/meridian/v1/billing_pb';
 import type { Metering } from '../../gen/meridian/v1/terms_pb';
-import { pluralise } from '../../text/human';
+import { pluralise } from '../../text/format';
 import { ActionDialog } from '../../ui/action-dialog';
 import { Dialog } from '../../ui/dialog';
 import { formatMoney } from '../decimal';
 import { monthsSince } from '../months';
-import { Checkbox, ExclusionList, NameSelect } from '../parts';
-import { BILLING, REPLAY_OPTIONS, useOrganisations } from '../reads';
+import { Checkbox, ExclusionList, NameSelect } from '../components';
+import { BILLING, REPLAY_OPTIONS, useOrganisations } from '../queries';
 import { NumberLink } from './number-link';
 
 interface SealDialogProps {

@@ -1,7 +1,7 @@
 // Exports events as CSV, escaping anything that a spreadsheet would run as a formula.
 
 import { base64Encode } from '@bufbuild/protobuf/wire';
-import { formatUtc } from '../../text/moments';
+import { formatUtc } from '../../text/timestamps';
 import type { Item } from './item';
 import { decodeUtf8 } from './text';
 

@@ -1,6 +1,6 @@
 import { expect, test } from 'vitest';
 import { matcher } from './filter';
-import { BoundedBuffer } from './held';
+import { BoundedBuffer } from './bounded-buffer';
 
 const bytes = (text: string) => new TextEncoder().encode(text);
 

@@ -1,6 +1,6 @@
 import { useState } from 'react';
 import { Field } from '../../ui/field';
-import { parseFrom } from './from';
+import { parseFrom } from './start-position';
 import { TimeField } from './time-field';
 
 /** A start position in URL syntax, with its label. */

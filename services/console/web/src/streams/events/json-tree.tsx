@@ -1,6 +1,6 @@
 import type { Node } from 'jsonc-parser';
 import { type ReactNode, useState } from 'react';
-import { pluralise } from '../../text/human';
+import { pluralise } from '../../text/format';
 import styles from './events.module.css';
 import { childrenOf, type Json, type JsonChild, sourceText } from './json';
 import { escapeInvisible } from './text';

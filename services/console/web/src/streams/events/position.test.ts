@@ -1,5 +1,5 @@
 import { expect, test } from 'vitest';
-import { cursorText, parseFrom, parseTime } from './from';
+import { cursorText, parseFrom, parseTime } from './start-position';
 import { Position } from './position';
 
 const lane = (partition: number, region = 1) => ({ partition, origin: { region, incarnation: 1 } }) as never;

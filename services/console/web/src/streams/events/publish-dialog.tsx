@@ -2,15 +2,15 @@ import { useState } from 'react';
 import { useRpcMutation } from '../../api/calls';
 import { EventService, type PublishResponse } from '../../gen/meridian/v1/events_pb';
 import type { Stream } from '../../gen/meridian/v1/streams_pb';
-import { formatBytes, formatCount } from '../../text/human';
+import { formatBytes, formatCount } from '../../text/format';
 import { ActionDialog } from '../../ui/action-dialog';
 import { Field } from '../../ui/field';
-import { StatusBadge } from '../../ui/state';
+import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
 import { useTenantArgs } from '../tenants';
 import { sizeOf } from './item';
-import { toPublishJson } from './row';
-import { buildEvent, headersError, MAX_EVENT_BYTES } from './written';
+import { toPublishJson } from './json-lines';
+import { buildEvent, headersError, MAX_EVENT_BYTES } from './draft-event';
 
 /** For a longer event, the dialog suggests publishing from a file. */
 const MAX_COMMAND_LENGTH = 4000;

@@ -8,9 +8,9 @@ import {
   SubscribeResponseSchema,
   type SubscribeStart,
 } from '../../gen/meridian/v1/events_pb';
-import { latestFrom, type StartPosition } from './from';
+import { latestFrom, type StartPosition } from './start-position';
 import type { EventItem } from './item';
-import { Subscription } from './reading';
+import { Subscription } from './subscription';
 import { Tail } from './tail';
 
 const bytes = (text: string) => new TextEncoder().encode(text);

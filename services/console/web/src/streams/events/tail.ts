@@ -3,9 +3,9 @@
 import type { Lane } from '../../gen/meridian/v1/common_pb';
 import type { Events, Gap, StoredEvent } from '../../gen/meridian/v1/events_pb';
 import { type Filter, matcher } from './filter';
-import { BoundedBuffer } from './held';
+import { BoundedBuffer } from './bounded-buffer';
 import { type Item, type ItemOrigin, sizeOf } from './item';
-import type { Subscription, SubscriptionListener } from './reading';
+import type { Subscription, SubscriptionListener } from './subscription';
 
 /** More events than a person reads, but few enough for a browser's memory. */
 const MAX_ITEMS = 5000;

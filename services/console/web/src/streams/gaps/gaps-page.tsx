@@ -2,13 +2,13 @@ import { getRouteApi } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { useTopology } from '../../cluster/use-topology';
 import { CommandLine } from '../../ui/command-line';
-import { StaleDataNotice } from '../../ui/old-note';
+import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { EmptyState, Page, Panel } from '../../ui/page';
 import { StreamsTabs } from '../streams-tabs';
 import { TenantSelect } from '../tenant-select';
 import { useTenant, useTenantArgs } from '../tenants';
 import { GapsTable } from './gaps-table';
-import { UnreachableNotice } from './silent';
+import { UnreachableNotice } from './unreachable-notice';
 import { useGaps } from './use-gaps';
 
 const route = getRouteApi('/streams/gaps');

@@ -1,10 +1,10 @@
 import { useMemo } from 'react';
 import { CommandLine } from '../../ui/command-line';
 import { Panel } from '../../ui/page';
-import type { StreamRef } from '../events/reading';
+import type { StreamRef } from '../events/subscription';
 import { useTenantArgs } from '../tenants';
 import { GapsTable } from './gaps-table';
-import { UnreachableNotice } from './silent';
+import { UnreachableNotice } from './unreachable-notice';
 import { useGaps } from './use-gaps';
 
 /** Lists the events of one stream that regions missed. Renders nothing if there are none. */

@@ -1,7 +1,7 @@
 import { Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { type Column, DataTable } from '../../ui/data-table';
-import { StatusBadge } from '../../ui/state';
+import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
 import { describeOutcome, type GapRow, offsetsText } from './gaps';
 

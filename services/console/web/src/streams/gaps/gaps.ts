@@ -2,8 +2,8 @@
 
 import { formatList } from '../../cluster/node-names';
 import type { RegionGap } from '../../gen/meridian/v1/cluster_pb';
-import { formatCount } from '../../text/human';
-import type { Tone } from '../../ui/state';
+import { formatCount } from '../../text/format';
+import type { Tone } from '../../ui/status-badge';
 import type { Origins } from '../origins';
 
 /** A range of a lane's offsets that a region skipped. */

@@ -6,10 +6,10 @@ import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
 import { TextField } from '../../ui/text-field';
 import { FromField } from '../events/from-field';
-import type { StreamRef } from '../events/reading';
+import type { StreamRef } from '../events/subscription';
 import { nameError } from '../settings';
 import { useTenantArgs } from '../tenants';
-import { GROUP_START_PRESETS } from './group-places';
+import { GROUP_START_PRESETS } from './start-presets';
 import { SCOPES, type Scope, scopeText, startOf, toAbsolutePosition } from './groups';
 
 interface CreateGroupDialogProps {

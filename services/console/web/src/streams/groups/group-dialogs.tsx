@@ -5,9 +5,9 @@ import { ActionDialog } from '../../ui/action-dialog';
 import { CommandLine } from '../../ui/command-line';
 import { Dialog } from '../../ui/dialog';
 import { FromField } from '../events/from-field';
-import type { StreamRef } from '../events/reading';
+import type { StreamRef } from '../events/subscription';
 import { useTenantArgs } from '../tenants';
-import { GROUP_START_PRESETS } from './group-places';
+import { GROUP_START_PRESETS } from './start-presets';
 import { describeReset, formatMemberCount, kindOf, startOf, toAbsolutePosition, undoArgs } from './groups';
 
 interface GroupDialogProps {

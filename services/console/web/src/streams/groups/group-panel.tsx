@@ -1,14 +1,14 @@
 import { useHasPermission } from '../../api/permissions';
 import { type Group, type GroupPartition, GroupScope } from '../../gen/meridian/v1/groups_pb';
-import { formatDuration } from '../../text/human';
+import { formatDuration } from '../../text/format';
 import { CommandLine } from '../../ui/command-line';
 import { type Column, DataTable } from '../../ui/data-table';
-import { DescriptionList } from '../../ui/facts';
-import { StaleDataNotice } from '../../ui/old-note';
+import { DescriptionList } from '../../ui/description-list';
+import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { EmptyState, Panel } from '../../ui/page';
-import { StatusBadge } from '../../ui/state';
+import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
-import type { StreamRef } from '../events/reading';
+import type { StreamRef } from '../events/subscription';
 import { escapeInvisible } from '../events/text';
 import { useTenantArgs } from '../tenants';
 import { DeleteGroupDialog, ResetGroupDialog } from './group-dialogs';
@@ -25,8 +25,8 @@ import {
 } from './groups';
 import type { GroupAction } from './groups-search';
 import { QueueSettingsDialog, RedriveDialog } from './queue-dialogs';
-import { QueueDetails } from './queue-told';
-import { QueueEventLookup } from './queue-why';
+import { QueueDetails } from './queue-details';
+import { QueueEventLookup } from './queue-event-lookup';
 import { useGroup } from './use-groups';
 
 interface GroupPanelProps {

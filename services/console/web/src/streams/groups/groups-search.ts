@@ -1,6 +1,6 @@
 // URL search parameters of a stream's Groups page.
 
-import { enumParam, textParam } from '../../text/address';
+import { enumParam, textParam } from '../../text/search-params';
 import { parseStream, type StreamAction } from '../search';
 
 /** The group and queue dialogs. Except for the create dialogs, they apply to the selected group. */

@@ -9,9 +9,9 @@ import {
   type GroupStartSchema,
   type ResetGroupResponse,
 } from '../../gen/meridian/v1/groups_pb';
-import { formatBytes, formatCount, formatDuration, pluralise } from '../../text/human';
-import type { Tone } from '../../ui/state';
-import { cursorText, parseFrom } from '../events/from';
+import { formatBytes, formatCount, formatDuration, pluralise } from '../../text/format';
+import type { Tone } from '../../ui/status-badge';
+import { cursorText, parseFrom } from '../events/start-position';
 
 export type Start = MessageInitShape<typeof GroupStartSchema>;
 

@@ -5,7 +5,7 @@ import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
 import { TextField } from '../../ui/text-field';
-import type { StreamRef } from '../events/reading';
+import type { StreamRef } from '../events/subscription';
 import { nameError } from '../settings';
 import { useTenantArgs } from '../tenants';
 import { QueueFields } from './queue-fields';

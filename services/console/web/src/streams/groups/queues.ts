@@ -2,7 +2,7 @@
 
 import type { MessageInitShape } from '@bufbuild/protobuf';
 import type { QueueSettings, QueueSettingsSchema, RedriveResponse } from '../../gen/meridian/v1/queues_pb';
-import { formatCount, formatDuration, pluralise } from '../../text/human';
+import { formatCount, formatDuration, pluralise } from '../../text/format';
 import { ageText, parseDuration } from '../retention';
 import { nameError, option } from '../settings';
 

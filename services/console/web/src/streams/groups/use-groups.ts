@@ -3,9 +3,9 @@ import { useQuery } from '@tanstack/react-query';
 import { useBackend } from '../../api/backend';
 import { call, type QueryResult, toQueryResult, useRpcQuery } from '../../api/calls';
 import { useSession } from '../../api/session';
-import { isPermanentError } from '../../api/trouble';
+import { isPermanentError } from '../../api/errors';
 import { type GetGroupResponse, GroupService, type GroupSummary } from '../../gen/meridian/v1/groups_pb';
-import type { StreamRef } from '../events/reading';
+import type { StreamRef } from '../events/subscription';
 
 const POLL_INTERVAL_MS = 5000;
 

@@ -1,17 +1,17 @@
 import { useState } from 'react';
 import { useRpcMutation } from '../../api/calls';
 import { type Stream, StreamService } from '../../gen/meridian/v1/streams_pb';
-import { formatCount } from '../../text/human';
-import { formatLocalTime, formatUtc } from '../../text/moments';
+import { formatCount } from '../../text/format';
+import { formatLocalTime, formatUtc } from '../../text/timestamps';
 import { ActionDialog } from '../../ui/action-dialog';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Dialog } from '../../ui/dialog';
-import { StatusBadge } from '../../ui/state';
+import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
-import { ErrorAlert } from '../../ui/trouble-note';
-import type { StreamRef } from '../events/reading';
-import { type DeletionPreview, formatDeletions, totalDueEvents } from '../kept/losses';
-import { useDeletionPreview } from '../kept/use-losses';
+import { ErrorAlert } from '../../ui/error-alert';
+import type { StreamRef } from '../events/subscription';
+import { type DeletionPreview, formatDeletions, totalDueEvents } from '../retention-status/deletion-preview';
+import { useDeletionPreview } from '../retention-status/use-deletion-preview';
 import { useTenantArgs } from '../tenants';
 import { parseTrimPoint, type TrimPoint, trimArgs, trimCursor } from './trim';
 

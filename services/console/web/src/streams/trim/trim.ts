@@ -1,8 +1,8 @@
 // Parses and validates a trim point, as `meridian stream trim` does.
 
 import type { KeptLane } from '../../gen/meridian/v1/cluster_pb';
-import { cursorText, parseFrom, type StartPosition } from '../events/from';
-import { type DeletionPreview, dueEvents, totalDueEvents } from '../kept/losses';
+import { cursorText, parseFrom, type StartPosition } from '../events/start-position';
+import { type DeletionPreview, dueEvents, totalDueEvents } from '../retention-status/deletion-preview';
 import { decodeCursor, encodeCursor, laneKey, type Offsets } from './cursor';
 
 export type TrimPoint = Extract<StartPosition, { at: 'time' | 'cursor' }>;

@@ -1,0 +1,84 @@
+// Renders a billing page only if metering is enabled, and otherwise offers to enable it.
+
+import { type ReactNode, useState } from 'react';
+import { useRpcMutation } from '../api/calls';
+import { useHasPermission } from '../api/permissions';
+import type { RegionWatermark } from '../gen/meridian/v1/billing_pb';
+import type { Metering } from '../gen/meridian/v1/terms_pb';
+import { parseDuration } from '../streams/retention';
+import { ActionDialog } from '../ui/action-dialog';
+import { Panel } from '../ui/page';
+import { TextField } from '../ui/text-field';
+import { DialogButton, Loaded } from './components';
+import { BILLING, useMetering } from './queries';
+import { useBillingSearch } from './use-billing-search';
+
+interface RequireMeteringProps {
+  children: (metering: Metering, regions: readonly RegionWatermark[]) => ReactNode;
+}
+
+export function RequireMetering({ children }: RequireMeteringProps) {
+  return (
+    <Loaded query={useMetering()}>
+      {({ metering, regions }) => (metering === undefined ? <NotMetered /> : children(metering, regions))}
+    </Loaded>
+  );
+}
+
+function NotMetered() {
+  const { search, close } = useBillingSearch();
+  const canManageBilling = useHasPermission('manage-billing');
+  return (
+    <Panel title="Metering is not enabled">
+      <p>
+        With metering enabled, these pages show how much each tenant publishes, consumes, mirrors and stores.
+        Add a rate card and an organisation to see costs and create invoices.
+      </p>
+      {canManageBilling ? (
+        <p>
+          <DialogButton dialog="start" isPrimary>
+            Enable metering…
+          </DialogButton>
+        </p>
+      ) : (
+        <p>Enabling metering requires the billing role.</p>
+      )}
+      {canManageBilling && search.do === 'start' && <StartDialog onClose={close} />}
+    </Panel>
+  );
+}
+
+function StartDialog({ onClose }: { onClose: () => void }) {
+  const start = useRpcMutation(BILLING.startMetering);
+  const [inputText, setInputText] = useState('1h');
+  const windowMs = parseDuration(inputText) ?? 0n;
+  const isReady = windowMs > 0n && windowMs % 1000n === 0n && 3_600_000n % windowMs === 0n;
+  return (
+    <ActionDialog
+      title="Enable metering"
+      verb="Enable"
+      command={isReady ? ['billing', 'start', '--window', inputText.trim()] : undefined}
+      confirm="meter"
+      isReady={isReady}
+      mutation={start}
+      onRun={() => start.run({ windowMs }, onClose)}
+      onClose={onClose}
+    >
+      <p>
+        All regions will record usage in the stream <code>system/usage</code>, which is retained forever.
+        Metering cannot be disabled, and the cluster cannot be downgraded to a release without billing.
+      </p>
+      <TextField
+        label="Window"
+        hint="Usage is sealed (finalised) one window at a time. The window length cannot be changed later. Use 1h in production."
+        error={
+          isReady
+            ? undefined
+            : 'Enter a whole number of seconds that divides an hour evenly, such as 1h, 5m or 10s.'
+        }
+        value={inputText}
+        onChange={setInputText}
+      />
+    </ActionDialog>
+  );
+}

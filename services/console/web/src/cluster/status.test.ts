@@ -1,0 +1,75 @@
+import { create, type MessageInitShape } from '@bufbuild/protobuf';
+import { expect, test } from 'vitest';
+import {
+  AtRiskSchema,
+  Link_State,
+  type LinkSchema,
+  WorldLink_State,
+  WorldLinkSchema,
+} from '../gen/meridian/v1/cluster_pb';
+import { formatReplicationLag, linkState, replicationLag } from './replication-lag';
+import { dataAtRisk } from './data-at-risk';
+import { nodeState, pickRegionNode } from './node-state';
+
+test('describes known and unknown data at risk', () => {
+  const of = (risk: MessageInitShape<typeof AtRiskSchema>) => dataAtRisk(create(AtRiskSchema, risk));
+  expect(dataAtRisk(undefined)).toMatchObject({ tone: 'unknown', summary: 'unknown' });
+  expect(of({})).toEqual({ tone: 'good', summary: '0 events', details: '' });
+  expect(of({ events: 7n, bytes: 70n, oldestMs: 2000n })).toEqual({
+    tone: 'busy',
+    summary: '7 events',
+    details: '70 B, oldest published 2.0 s ago',
+  });
+  expect(of({ events: 7n, oldestMs: 60_000n }).tone).toBe('bad');
+  expect(of({ events: 7n, ageUnknown: true }).details).toContain('age unknown');
+  expect(of({ unknownShards: 3 })).toEqual({
+    tone: 'unknown',
+    summary: 'unknown',
+    details: 'no data for 3 shards',
+  });
+  expect(of({ events: 1n, unknownShards: 3 }).details).toContain('3 shards');
+});
+
+test('shows no number for an unknown lag', () => {
+  const of = (link: MessageInitShape<typeof LinkSchema> | undefined, reportedBy = 'eu') =>
+    formatReplicationLag(
+      replicationLag(
+        create(WorldLinkSchema, { origin: 'us', region: 'eu', reportedBy, ...(link && { link }) }),
+      ),
+    );
+  const backlog = { events: 7n, bytes: 70n, oldestMs: 1500n };
+  expect(of(undefined)).toBe('lag unknown');
+  expect(of({ backlog: {}, known: true })).toBe('up to date');
+  expect(of({ backlog, known: true })).toBe('7 events behind');
+  expect(of({ backlog, known: false })).toBe('at least 7 events behind');
+  expect(of({ backlog, known: false }, 'us')).toBe('lag unknown');
+  // Nodes of version 0.1.0 do not set `known`.
+  expect(of({ backlog, state: Link_State.LIVE })).toBe('7 events behind');
+  expect(of({ backlog, state: Link_State.CONNECTING })).toBe('at least 7 events behind');
+});
+
+test('shows states of newer nodes as unknown', () => {
+  const link = { region: 'eu', reportedBy: 'eu' };
+  expect(linkState({ ...link, state: 99 as never })).toEqual({ word: 'unknown', tone: 'unknown' });
+});
+
+test('a mirror reported by its origin is not reporting', () => {
+  const link = { region: 'eu', reportedBy: 'us' };
+  expect(linkState({ ...link, state: WorldLink_State.UNSPECIFIED })).toEqual({
+    word: 'not reporting',
+    tone: 'bad',
+  });
+  expect(linkState({ ...link, state: WorldLink_State.UNREACHABLE }).word).toBe('unreachable');
+});
+
+test('derives one state per node and picks a live node for a region', () => {
+  const node = (id: number, live?: boolean) => ({ id, region: 'us', joining: false, live }) as never;
+  expect(nodeState(node(1, false))).toBe('dead');
+  expect(nodeState({ joining: false, joined: true, live: true, draining: true, cutOff: false })).toBe(
+    'draining',
+  );
+  expect(pickRegionNode([node(1, false), node(2, true), node(3, true)], 'us', 2)).toBe(3);
+  expect(pickRegionNode([node(1, false), node(2, true)], 'us', 2)).toBe(2);
+  expect(pickRegionNode([node(1, false)], 'us')).toBe(1);
+  expect(pickRegionNode([], 'us')).toBeUndefined();
+});

@@ -1,0 +1,31 @@
+// Polls the cluster overview every second. All pages that show it share one query.
+
+import { useQuery, useQueryClient } from '@tanstack/react-query';
+import { useBackend } from '../api/backend';
+import { call, type QueryResult, toQueryResult } from '../api/calls';
+import { useSession } from '../api/session';
+import { isPermanentError } from '../api/errors';
+import { ClusterService } from '../gen/meridian/v1/cluster_pb';
+import { historyMsToRequest, mergeOverview, type Overview } from './history';
+
+const KEY = ['world'];
+const POLL_INTERVAL_MS = 1000;
+
+export function useOverview(): QueryResult<Overview> {
+  const { transport } = useBackend();
+  const { isAuthenticated } = useSession();
+  const cache = useQueryClient();
+  const query = useQuery<Overview>({
+    queryKey: KEY,
+    queryFn: async ({ signal }) => {
+      const before = cache.getQueryData<Overview>(KEY);
+      const requested = historyMsToRequest(before);
+      const input = { historyMs: BigInt(requested) };
+      const now = await call(transport, ClusterService.method.getWorld, input, { signal, timeoutMs: 5000 });
+      return mergeOverview(before, now, requested);
+    },
+    enabled: isAuthenticated,
+    refetchInterval: ({ state }) => (isPermanentError(state.error) ? false : POLL_INTERVAL_MS),
+  });
+  return toQueryResult(query);
+}

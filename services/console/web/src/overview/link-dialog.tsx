@@ -1,0 +1,127 @@
+import { REMEDIES } from 'virtual:reasons';
+import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/replication-lag';
+import { bucketMaxima, HOUR_MS, linkKey, type Overview } from '../cluster/history';
+import { isUnreachable } from '../cluster/data-at-risk';
+import type { LinkSample, WorldLink } from '../gen/meridian/v1/cluster_pb';
+import {
+  formatByteRate,
+  formatBytes,
+  formatCompact,
+  formatCount,
+  formatDuration,
+  formatEventRate,
+} from '../text/format';
+import { Dialog } from '../ui/dialog';
+import { DescriptionList } from '../ui/description-list';
+import { Icon } from '../ui/icon';
+import { TimeSeriesChart } from '../ui/time-series-chart';
+import { StatusBadge } from '../ui/status-badge';
+
+/** Each bucket covers 30 seconds. */
+const BUCKET_COUNT = 120;
+
+interface LinkDialogProps {
+  link: WorldLink;
+  overview: Overview;
+  onClose: () => void;
+}
+
+/** Shows the status of one replication link and its last hour. */
+export default function LinkDialog({ link, overview, onClose }: LinkDialogProps) {
+  const { word, tone } = linkState(
+    link,
+    new Set(overview.now.regions.filter(isUnreachable).map(({ name }) => name)),
+  );
+  const linkLag = replicationLag(link);
+  const samples = overview.links.get(linkKey(link)) ?? [];
+  const seriesOf = (value: (sample: LinkSample) => number | undefined) =>
+    bucketMaxima(samples, overview.nowMs, BUCKET_COUNT, value).map((entry) => entry ?? null);
+  const timestamps = Array.from(
+    { length: BUCKET_COUNT },
+    (_, part) => overview.nowMs - HOUR_MS + ((part + 1) * HOUR_MS) / BUCKET_COUNT,
+  );
+  const { link: linkStatus, rate } = link;
+  return (
+    <Dialog title={`Replication from ${link.origin} to ${link.region}`} onClose={onClose} wide>
+      <div className="stack">
+        <DescriptionList
+          rows={[
+            [
+              'Status',
+              <StatusBadge key="state" tone={tone}>
+                {word}
+              </StatusBadge>,
+            ],
+            ['Replication lag', formatReplicationLag(linkLag)],
+            ['Lag in bytes', linkLag.bytes === undefined ? undefined : formatBytes(linkLag.bytes)],
+            [
+              'Oldest pending event',
+              linkLag.events === 0n || linkLag.oldestMs === undefined
+                ? undefined
+                : `${formatDuration(linkLag.oldestMs)} old`,
+            ],
+            ['Backlog', formatCatchUp(link)],
+            [
+              'Throughput',
+              rate === undefined
+                ? undefined
+                : `${formatEventRate(rate.events)}, ${formatByteRate(rate.bytes)}`,
+            ],
+            ['Relayed through', linkStatus?.relay],
+            [
+              'Round-trip time',
+              linkStatus?.roundTripUs === undefined
+                ? undefined
+                : `${(Number(linkStatus.roundTripUs) / 1000).toFixed(1)} ms`,
+            ],
+            ['Reconnects', linkStatus === undefined ? undefined : formatCount(linkStatus.reconnects)],
+            [
+              'Reported by',
+              link.reportedBy === '' ? undefined : `${link.reportedBy}, ${formatDuration(link.ageMs)} ago`,
+            ],
+          ]}
+        />
+        {linkStatus?.faults.map((fault) => (
+          <div key={`${fault.shard} ${fault.seq}`} className="error-alert">
+            <Icon name="bad" />
+            <p>
+              Replication of shard {link.origin}/{fault.shard} stopped after entry {formatCount(fault.seq)}:{' '}
+              {fault.message} {REMEDIES[fault.reason]} <code>{fault.reason}</code>
+            </p>
+          </div>
+        ))}
+        {samples.length === 0 ? (
+          <p>
+            No history for the last hour: only region {link.region} records it, and that region has not
+            reported any.
+          </p>
+        ) : (
+          <>
+            <h3>Replication lag in events, last hour</h3>
+            <TimeSeriesChart
+              label={`Replication lag of ${link.region} behind ${link.origin} over the last hour, in events`}
+              at={timestamps}
+              lines={[
+                {
+                  label: 'events behind',
+                  colourName: 'ink-1',
+                  values: seriesOf(({ events }) => (events === undefined ? undefined : Number(events))),
+                },
+              ]}
+              format={formatCompact}
+            />
+            <h3>Events mirrored per second, last hour</h3>
+            <TimeSeriesChart
+              label={`Events mirrored per second from ${link.origin} to ${link.region} over the last hour`}
+              at={timestamps}
+              lines={[
+                { label: 'events/s', colourName: 'ink-2', values: seriesOf((sample) => sample.rate?.events) },
+              ]}
+              format={formatCompact}
+            />
+          </>
+        )}
+      </div>
+    </Dialog>
+  );
+}

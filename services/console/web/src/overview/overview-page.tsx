@@ -1,0 +1,79 @@
+import { getRouteApi, Navigate } from '@tanstack/react-router';
+import { lazy, Suspense } from 'react';
+import { usePermission } from '../api/permissions';
+import { linkKey } from '../cluster/history';
+import { isUnreachable } from '../cluster/data-at-risk';
+import { pickRegionNode } from '../cluster/node-state';
+import { useRetainedData } from '../cluster/use-retained-data';
+import { useNodeNames } from '../cluster/use-node-names';
+import { useOverview } from '../cluster/use-overview';
+import type { WorldRegion } from '../gen/meridian/v1/cluster_pb';
+import { StaleDataNotice } from '../ui/stale-data-notice';
+import { Page, Panel } from '../ui/page';
+import { StatusBadge } from '../ui/status-badge';
+import { LagMatrix } from './lag-matrix';
+import { RegionCard } from './region-card';
+import { clusterHealth } from './cluster-health';
+import styles from './overview.module.css';
+
+const route = getRouteApi('/');
+const LinkDialog = lazy(() => import('./link-dialog'));
+
+/** Shows all regions, their data at risk and the replication lag between them. */
+export function OverviewPage() {
+  const { link } = route.useSearch();
+  const navigate = route.useNavigate();
+  const overview = useOverview();
+  const nameOf = useNodeNames();
+  const { data } = overview;
+  const missed = useMissed(data?.now.regions ?? []);
+  // A key that is limited to some streams cannot view the overview.
+  if (usePermission('view') === false) return <Navigate to="/streams" replace />;
+  if (data === undefined) {
+    return (
+      <Page title="Overview">
+        {overview.isLoading ? <p role="status">Loading…</p> : <StaleDataNotice query={overview} />}
+      </Page>
+    );
+  }
+  const { tone, text } = clusterHealth(data.now, [...missed.keys()]);
+  const visible = data.now.links.find((entry) => linkKey(entry) === link);
+  return (
+    <Page title="Overview" headerExtra={<StatusBadge tone={tone}>{text}</StatusBadge>}>
+      <StaleDataNotice query={overview} />
+      <div className={overview.apiError === undefined ? styles.regions : `${styles.regions} ${styles.old}`}>
+        {data.now.regions.map((region) => (
+          <RegionCard
+            key={region.id}
+            region={region}
+            overview={data}
+            missed={missed.get(region.name) ?? 0}
+            nameOf={nameOf}
+          />
+        ))}
+      </div>
+      {data.now.regions.length > 1 && (
+        <Panel title="Replication lag">
+          <LagMatrix overview={data} />
+        </Panel>
+      )}
+      {visible !== undefined && (
+        <Suspense>
+          <LinkDialog link={visible} overview={data} onClose={() => void navigate({ search: {} })} />
+        </Suspense>
+      )}
+    </Page>
+  );
+}
+
+/** Returns the missed event count of each region that has any. Any node of a region can report it. */
+function useMissed(regions: readonly WorldRegion[]): ReadonlyMap<string, number> {
+  const requested = regions.flatMap((region) => {
+    const nodes = region.nodes.flatMap(({ node }) => node ?? []);
+    const node = isUnreachable(region) ? undefined : pickRegionNode(nodes, region.name);
+    return node === undefined ? [] : [{ name: region.name, node }];
+  });
+  const held = useRetainedData(requested.map(({ node }) => node));
+  const missed = requested.map(({ name, node }) => [name, held.get(node)?.missed ?? 0] as const);
+  return new Map(missed.filter(([, events]) => events > 0));
+}

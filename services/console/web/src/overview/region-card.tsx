@@ -1,0 +1,135 @@
+import { Link } from '@tanstack/react-router';
+import { firstToFill, formatDiskFull, isFullSoon, usedFraction } from '../cluster/disk';
+import { bucketMaxima, type Overview } from '../cluster/history';
+import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
+import { MissedLink } from '../cluster/missed-link';
+import type { NodeNames } from '../cluster/node-names';
+import { NODE_TONES, nodeState } from '../cluster/node-state';
+import type { WorldNode, WorldRegion } from '../gen/meridian/v1/cluster_pb';
+import { formatByteRate, formatDuration, formatEventRate, formatPercent } from '../text/format';
+import { Icon } from '../ui/icon';
+import { Sparkline } from '../ui/sparkline';
+import { StatusBadge } from '../ui/status-badge';
+import styles from './overview.module.css';
+
+/** One bucket per minute. */
+const BUCKET_COUNT = 60;
+
+interface RegionCardProps {
+  region: WorldRegion;
+  overview: Overview;
+  /** The number of events that the region's consumers will never receive. */
+  missed: number;
+  nameOf: NodeNames;
+}
+
+/** A summary of one region on the Overview page. */
+export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps) {
+  const { name, published, ageMs } = region;
+  const atRisk = regionDataAtRisk(region);
+  const history = overview.regions.get(name) ?? [];
+  // A disk that fills within a day is flagged on its node's chip instead.
+  const full = firstToFill(region.nodes);
+  return (
+    <section className={styles.card} aria-label={`Region ${name}`}>
+      <header>
+        <h2>
+          <Link to="/regions/$region" params={{ region: name }} className="truncate" title={name}>
+            {name}
+          </Link>
+        </h2>
+        {isUnreachable(region) ? (
+          <StatusBadge tone="bad" title={region.unreachable}>
+            Unreachable
+          </StatusBadge>
+        ) : (
+          <StatusBadge tone="good">Healthy</StatusBadge>
+        )}
+      </header>
+      {isUnreachable(region) && (
+        <p className={styles.age}>
+          {ageMs === undefined
+            ? 'No status reported yet'
+            : `Last status reported ${formatDuration(ageMs)} ago`}
+          {region.unreachable !== '' && `: ${region.unreachable}`}
+        </p>
+      )}
+      {missed > 0 && (
+        <p>
+          <MissedLink region={name} events={missed} />
+        </p>
+      )}
+      <div className={styles.loss}>
+        <span className="muted">Data at risk (RPO)</span>
+        <strong className={`tone-${atRisk.tone}`}>
+          <Icon name={atRisk.tone} /> {atRisk.summary}
+        </strong>
+        <span className="muted">{atRisk.details === '' ? '\u00a0' : atRisk.details}</span>
+      </div>
+      <dl className={styles.lines}>
+        <dt>Publish rate</dt>
+        <dd>
+          {published === undefined ? (
+            'unknown'
+          ) : (
+            <>
+              {formatEventRate(published.events)}{' '}
+              <span className="muted">{formatByteRate(published.bytes)}</span>
+            </>
+          )}
+        </dd>
+        <dd>
+          <Sparkline
+            label={`Events published in ${name} over the last hour`}
+            values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, (sample) => sample.published?.events)}
+          />
+        </dd>
+        <dt>At risk</dt>
+        <dd className="muted">last hour</dd>
+        <dd>
+          <Sparkline
+            label={`Events at risk in ${name} over the last hour`}
+            values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, ({ atRiskEvents }) =>
+              atRiskEvents === undefined ? undefined : Number(atRiskEvents),
+            )}
+          />
+        </dd>
+        {full?.node && !isFullSoon(full.usage) && (
+          <>
+            <dt>Disk full</dt>
+            <dd>{formatDiskFull(full.usage, overview.nowMs)}</dd>
+            <dd className="muted">first: {nameOf(full.node.id)}</dd>
+          </>
+        )}
+      </dl>
+      <ul className={styles.nodes} aria-label={`Nodes in ${name}`}>
+        {region.nodes.map((row) => (
+          <NodeChip key={row.node?.id} row={row} nameOf={nameOf} />
+        ))}
+      </ul>
+    </section>
+  );
+}
+
+function NodeChip({ row: { node, usage }, nameOf }: { row: WorldNode; nameOf: NodeNames }) {
+  if (node === undefined) return null;
+  const state = nodeState(node);
+  const used = usedFraction(usage);
+  return (
+    <li>
+      <Link to="/node" search={{ id: node.id }} title={`node ${node.id}: ${state}`}>
+        <span className={`tone-${NODE_TONES[state]}`}>
+          <Icon name={NODE_TONES[state]} />
+        </span>
+        {nameOf(node.id)}
+        {state !== 'live' && ` ${state}`}
+        {used !== undefined &&
+          (isFullSoon(usage) ? (
+            <StatusBadge tone="bad">disk full in {formatDuration(usage?.fullInMs ?? 0n)}</StatusBadge>
+          ) : (
+            <span className="muted">disk {formatPercent(used)}</span>
+          ))}
+      </Link>
+    </li>
+  );
+}

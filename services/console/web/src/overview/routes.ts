@@ -1,0 +1,15 @@
+import { createRoute, lazyRouteComponent } from '@tanstack/react-router';
+import { rootRoute } from '../app/root-route';
+import { textParam } from '../text/search-params';
+
+export interface OverviewSearch {
+  /** The link whose last hour is shown, as `ORIGIN/REGION`. */
+  link?: string | undefined;
+}
+
+export const overviewRoute = createRoute({
+  getParentRoute: () => rootRoute,
+  path: '/',
+  validateSearch: (search: Record<string, unknown>): OverviewSearch => ({ link: textParam(search.link) }),
+  component: lazyRouteComponent(() => import('./overview-page'), 'OverviewPage'),
+});

@@ -1,0 +1,27 @@
+import type { QueryResult } from '../api/calls';
+import { formatDuration } from '../text/format';
+import { Icon } from './icon';
+import { ErrorAlert } from './error-alert';
+import { useNow } from './use-now';
+
+/** Warns that the data is stale because the last call failed. Without data, shows only the error. */
+export function StaleDataNotice({
+  query,
+}: {
+  query: Pick<QueryResult<unknown>, 'data' | 'at' | 'apiError'>;
+}) {
+  const { data, at, apiError } = query;
+  const now = useNow(1000);
+  if (apiError === undefined) return null;
+  if (data === undefined) return <ErrorAlert apiError={apiError} />;
+  return (
+    <div className="notice" role="status">
+      <Icon name="unknown" />
+      <p>
+        <strong>This data is {formatDuration(now - at)} old:</strong> {apiError.message}
+        <br />
+        {apiError.remedy} {apiError.isRetryable && 'Retrying automatically.'}
+      </p>
+    </div>
+  );
+}

@@ -1,0 +1,98 @@
+// A time series chart with axes.
+
+import { useEffect, useRef } from 'react';
+import uPlot from 'uplot';
+import 'uplot/dist/uPlot.min.css';
+import { useIsDark } from '../app/theme';
+import { formatLocalTime } from '../text/timestamps';
+
+export type ThemeColour = 'accent' | 'good' | 'busy' | 'bad' | 'ink-1' | 'ink-2' | 'ink-3' | 'ink-4';
+
+export interface Line {
+  label: string;
+  colourName: ThemeColour;
+  /** One value per timestamp, or `null` if unknown. */
+  values: readonly (number | null)[];
+}
+
+interface TimeSeriesChartProps {
+  /** The accessible name of the chart. */
+  label: string;
+  /** Ascending timestamps in epoch milliseconds. */
+  at: readonly number[];
+  lines: readonly Line[];
+  format: (value: number) => string;
+  height?: number;
+}
+
+export function TimeSeriesChart({ label, at, lines, format, height = 180 }: TimeSeriesChartProps) {
+  const frame = useRef<HTMLDivElement>(null);
+  const plot = useRef<uPlot>(undefined);
+  const isDark = useIsDark();
+  const data = [
+    at.map((ms) => ms / 1000),
+    ...lines.map((line) => line.values),
+  ] as unknown as uPlot.AlignedData;
+  const latest = useRef(data);
+  const shape = JSON.stringify(lines.map((line) => [line.label, line.colourName]));
+
+  // biome-ignore lint/correctness/useExhaustiveDependencies: colours must be resolved again when the theme changes
+  useEffect(() => {
+    const parent = frame.current;
+    if (parent === null) return;
+    const named = JSON.parse(shape) as [string, ThemeColour][];
+    const axis = { stroke: colour(parent, 'muted'), grid: { stroke: colour(parent, 'line'), width: 1 } };
+    const chart = new uPlot(
+      {
+        width: parent.clientWidth,
+        height,
+        series: [
+          {
+            label: '\u00a0',
+            value: (_, seconds) => (seconds === null ? '' : formatLocalTime(seconds * 1000)),
+          },
+          ...named.map(([text, colourName]) => ({
+            label: text,
+            stroke: colour(parent, colourName),
+            width: 1.5,
+            // Show nothing unless the user hovers, because a dash would look like a missing value.
+            value: (_: uPlot, value: number | null, __: number, point: number | null) =>
+              point === null ? '' : value === null ? '–' : format(value),
+          })),
+        ],
+        axes: [
+          { ...axis, values: '{HH}:{mm}' },
+          { ...axis, size: 76, values: (_, splits) => splits.map(format) },
+        ],
+        scales: { y: { range: (_, __, largest) => [0, largest > 0 ? largest * 1.05 : 1] } },
+      },
+      latest.current,
+      parent,
+    );
+    plot.current = chart;
+    const observer = new ResizeObserver(() => chart.setSize({ width: parent.clientWidth, height }));
+    observer.observe(parent);
+    return () => {
+      observer.disconnect();
+      chart.destroy();
+      plot.current = undefined;
+    };
+  }, [shape, height, format, isDark]);
+
+  useEffect(() => {
+    latest.current = data;
+    plot.current?.setData(data);
+  });
+
+  return <figure className="series" aria-label={label} ref={frame} />;
+}
+
+/** Resolves a theme colour, because a canvas cannot use CSS variables. */
+function colour(parent: HTMLElement, name: ThemeColour | 'muted' | 'line'): string {
+  const probe = document.createElement('span');
+  probe.className = `probe-${name}`;
+  parent.append(probe);
+  const value = getComputedStyle(probe).color;
+  probe.remove();
+  return value;
+}

@@ -6,9 +6,9 @@ import { accessRoutes } from './access/routes';
 import { rootRoute } from './app/root-route';
 import { billingRoutes } from './billing/routes';
 import { nodeRoute } from './node/routes';
+import { overviewRoute } from './overview/routes';
 import { regionRoute } from './region/routes';
 import { streamsRoutes } from './streams/routes';
-import { overviewRoute } from './overview/routes';
 
 const routeTree = rootRoute.addChildren([
   overviewRoute,

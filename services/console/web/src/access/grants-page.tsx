@@ -8,9 +8,9 @@ import type { Column } from '../ui/data-table';
 import { Dialog } from '../ui/dialog';
 import { TextField } from '../ui/text-field';
 import { useAccessManagement } from './access-frame';
-import { PermissionCheck } from './permission-check';
 import { useAccounts, useGrants } from './lists';
 import { ManagedList } from './managed-list';
+import { PermissionCheck } from './permission-check';
 import {
   isRole,
   principalError,

@@ -3,9 +3,9 @@ import type { Pages } from '../api/pages';
 import { matchesSearch } from '../node/matching';
 import { pluralise } from '../text/format';
 import { type Column, DataTable } from '../ui/data-table';
-import { StaleDataNotice } from '../ui/stale-data-notice';
 import { EmptyState, Panel } from '../ui/page';
 import { SearchField } from '../ui/search-field';
+import { StaleDataNotice } from '../ui/stale-data-notice';
 import type { ListSearch } from './search';
 
 export interface ListPanelProps<Row> {

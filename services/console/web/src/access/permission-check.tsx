@@ -2,10 +2,10 @@ import { useRpcQuery } from '../api/calls';
 import { AccessService } from '../gen/meridian/v1/access_pb';
 import { ChoiceField } from '../ui/choice-field';
 import { CommandLine } from '../ui/command-line';
+import { ErrorAlert } from '../ui/error-alert';
 import { Panel } from '../ui/page';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
-import { ErrorAlert } from '../ui/error-alert';
 import { isRole, PERMISSIONS, principalError, RESOURCE_SYNTAX, type Role, resourceError } from './roles';
 import type { PermissionCheckSearch } from './search';
 

@@ -18,8 +18,8 @@ import {
   useQueryClient,
 } from '@tanstack/react-query';
 import { useBackend } from './backend';
-import { useSession } from './session';
 import { type ApiError, isPermanentError, needsLogin, toApiError } from './errors';
+import { useSession } from './session';
 
 /** The request header that routes a call to a specific node. */
 export const NODE_HEADER = 'meridian-node';

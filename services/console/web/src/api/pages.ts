@@ -12,8 +12,8 @@ import { keepPreviousData, useInfiniteQuery } from '@tanstack/react-query';
 import { useCallback, useEffect, useMemo } from 'react';
 import { useBackend } from './backend';
 import { call } from './calls';
-import { useSession } from './session';
 import { type ApiError, isPermanentError, toApiError } from './errors';
+import { useSession } from './session';
 
 export interface Page<Row> {
   rows: readonly Row[];

@@ -2,8 +2,8 @@
 
 import { MutationCache, QueryCache, QueryClient, QueryClientProvider } from '@tanstack/react-query';
 import { type ReactNode, useState } from 'react';
-import { SESSION_KEY } from '../api/session';
 import { needsLogin } from '../api/errors';
+import { SESSION_KEY } from '../api/session';
 
 export function CacheProvider({ children }: { children: ReactNode }) {
   const [cache] = useState(newCache);

@@ -1,7 +1,7 @@
 import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
-import { EmptyState, Page } from '../ui/page';
 import { ErrorAlert } from '../ui/error-alert';
+import { EmptyState, Page } from '../ui/page';
 import { type BillingAccess, useBillingAccess, useOrganisations } from './queries';
 
 const TABS = [

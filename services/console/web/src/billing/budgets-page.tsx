@@ -10,11 +10,11 @@ import type { Column } from '../ui/data-table';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
+import { DialogButton, LinesField, NameSelect, PercentBar, RowButtons } from './components';
 import { amountError, formatMoney, parseDecimal, percentage } from './decimal';
 import { DEFAULT_THRESHOLDS, labelArgs, labelsLine, parseEditedLabels, parseThresholds } from './forms';
-import { RequireMetering } from './require-metering';
-import { DialogButton, LinesField, NameSelect, PercentBar, RowButtons } from './components';
 import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './queries';
+import { RequireMetering } from './require-metering';
 import { useBillingSearch } from './use-billing-search';
 
 type Row = BudgetStanding & { budget: Budget };

@@ -4,10 +4,10 @@ import { useRpcMutation, useRpcQuery } from '../api/calls';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
+import { ErrorAlert } from '../ui/error-alert';
 import { Field } from '../ui/field';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
-import { ErrorAlert } from '../ui/error-alert';
 import { LinesField } from './components';
 import { BILLING } from './queries';
 

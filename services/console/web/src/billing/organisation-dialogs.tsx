@@ -5,6 +5,7 @@ import type { Organisation } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import { TextField } from '../ui/text-field';
+import { Checkbox, LinesField, NameSelect } from './components';
 import {
   EMPTY_SETTINGS,
   formOf,
@@ -12,7 +13,6 @@ import {
   organisationArgs,
   parseOrganisationForm,
 } from './forms';
-import { Checkbox, LinesField, NameSelect } from './components';
 import { BILLING, useCards, useMetering } from './queries';
 
 /**

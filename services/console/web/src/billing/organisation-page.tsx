@@ -7,9 +7,9 @@ import { DescriptionList } from '../ui/description-list';
 import { EmptyState, Panel } from '../ui/page';
 import { Time } from '../ui/time';
 import { BillingFrame } from './billing-frame';
+import { DialogButton, Loaded } from './components';
 import { labelsLine } from './forms';
 import { DeleteOrganisationDialog, OrganisationDialog } from './organisation-dialogs';
-import { DialogButton, Loaded } from './components';
 import { BILLING } from './queries';
 import { useBillingSearch } from './use-billing-search';
 

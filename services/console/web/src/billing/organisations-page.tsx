@@ -5,9 +5,9 @@ import type { Organisation } from '../gen/meridian/v1/terms_pb';
 import { formatCount } from '../text/format';
 import type { Column } from '../ui/data-table';
 import { BillingFrame } from './billing-frame';
+import { DialogButton, OptionalName } from './components';
 import { labelsLine } from './forms';
 import { OrganisationDialog } from './organisation-dialogs';
-import { DialogButton, OptionalName } from './components';
 import { useOrganisations } from './queries';
 import { useBillingSearch } from './use-billing-search';
 

@@ -11,6 +11,7 @@ import type { Column } from '../ui/data-table';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
+import { DialogButton, PercentBar, RowButtons } from './components';
 import { percentage } from './decimal';
 import {
   formatLimit,
@@ -29,7 +30,6 @@ import {
   parseLimit,
 } from './limits';
 import { capitalise } from './meters';
-import { DialogButton, PercentBar, RowButtons } from './components';
 import { BILLING, useMetering } from './queries';
 import { useBillingSearch } from './use-billing-search';
 

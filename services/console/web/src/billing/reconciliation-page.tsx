@@ -13,10 +13,10 @@ import { StatusBadge } from '../ui/status-badge';
 import { Time } from '../ui/time';
 import styles from './billing.module.css';
 import { BillingFrame } from './billing-frame';
-import { groupDigits } from './decimal';
-import { RequireMetering } from './require-metering';
 import { Loaded, MonthFilter } from './components';
+import { groupDigits } from './decimal';
 import { BILLING, USAGE_QUERY_OPTIONS } from './queries';
+import { RequireMetering } from './require-metering';
 import { useBillingSearch } from './use-billing-search';
 
 /** Shows whether the usage counts of gateways, logs, regions and invoices agree. */

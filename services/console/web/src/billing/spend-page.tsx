@@ -10,13 +10,20 @@ import { DescriptionList } from '../ui/description-list';
 import { EmptyState, Panel } from '../ui/page';
 import { StatusBadge } from '../ui/status-badge';
 import { BillingFrame } from './billing-frame';
+import {
+  ExclusionList,
+  Loaded,
+  MonthFilter,
+  OptionalName,
+  OrganisationFilter,
+  PercentBar,
+} from './components';
 import { DayChart } from './day-chart';
 import { formatMoney, parseDecimal, percentage } from './decimal';
-import { RequireMetering } from './require-metering';
 import { capitalise, METERS } from './meters';
 import { monthBounds, projectMonthEnd } from './months';
-import { ExclusionList, Loaded, MonthFilter, OptionalName, OrganisationFilter, PercentBar } from './components';
 import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, useOrganisations, withoutPlaceholder } from './queries';
+import { RequireMetering } from './require-metering';
 import { DIMENSIONS } from './search';
 import { useBillingSearch } from './use-billing-search';
 

@@ -15,10 +15,6 @@ import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
 import { useDebouncedInput } from '../ui/use-debounced-input';
 import { BillingFrame } from './billing-frame';
-import { DayChart, type DayValue } from './day-chart';
-import { RequireMetering } from './require-metering';
-import { capitalise, formatQuantity, METERS, parseCount } from './meters';
-import { monthBounds } from './months';
 import {
   Checkbox,
   Loaded,
@@ -28,7 +24,11 @@ import {
   OrganisationFilter,
   Quantity,
 } from './components';
+import { DayChart, type DayValue } from './day-chart';
+import { capitalise, formatQuantity, METERS, parseCount } from './meters';
+import { monthBounds } from './months';
 import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, withoutPlaceholder } from './queries';
+import { RequireMetering } from './require-metering';
 import { DIMENSIONS, dimensionsOf } from './search';
 import { useBillingSearch } from './use-billing-search';
 

@@ -7,9 +7,9 @@ import {
   WorldLink_State,
   WorldLinkSchema,
 } from '../gen/meridian/v1/cluster_pb';
-import { formatReplicationLag, linkState, replicationLag } from './replication-lag';
 import { dataAtRisk } from './data-at-risk';
 import { nodeState, pickRegionNode } from './node-state';
+import { formatReplicationLag, linkState, replicationLag } from './replication-lag';
 
 test('describes known and unknown data at risk', () => {
   const of = (risk: MessageInitShape<typeof AtRiskSchema>) => dataAtRisk(create(AtRiskSchema, risk));

@@ -5,8 +5,8 @@ import { type UseQueryResult, useQueries } from '@tanstack/react-query';
 import { useCallback, useMemo } from 'react';
 import { useBackend } from '../api/backend';
 import type { CallOptions } from '../api/calls';
-import { useSession } from '../api/session';
 import { type ApiError, isPermanentError, toApiError } from '../api/errors';
+import { useSession } from '../api/session';
 import { type RegionNodes, regionNodes } from './region-nodes';
 import { useTopology } from './use-topology';
 

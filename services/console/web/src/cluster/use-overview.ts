@@ -3,8 +3,8 @@
 import { useQuery, useQueryClient } from '@tanstack/react-query';
 import { useBackend } from '../api/backend';
 import { call, type QueryResult, toQueryResult } from '../api/calls';
-import { useSession } from '../api/session';
 import { isPermanentError } from '../api/errors';
+import { useSession } from '../api/session';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { historyMsToRequest, mergeOverview, type Overview } from './history';
 

@@ -1,8 +1,8 @@
 import { useQueries } from '@tanstack/react-query';
 import { useBackend } from '../api/backend';
 import { call } from '../api/calls';
-import { useSession } from '../api/session';
 import { isPermanentError } from '../api/errors';
+import { useSession } from '../api/session';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { parseRetainedData, type RetainedData } from './retained-data';
 

@@ -1,9 +1,9 @@
 // Summarises the cluster's health in one line.
 
-import { linkState } from '../cluster/replication-lag';
-import { isFullSoon } from '../cluster/disk';
 import { isUnreachable } from '../cluster/data-at-risk';
+import { isFullSoon } from '../cluster/disk';
 import { nodeState } from '../cluster/node-state';
+import { linkState } from '../cluster/replication-lag';
 import type { GetWorldResponse, WorldRegion } from '../gen/meridian/v1/cluster_pb';
 import { pluralise } from '../text/format';
 import type { Tone } from '../ui/status-badge';

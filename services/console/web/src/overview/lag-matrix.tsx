@@ -1,7 +1,7 @@
 import { Link } from '@tanstack/react-router';
-import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/replication-lag';
-import { linkKey, type Overview } from '../cluster/history';
 import { isUnreachable } from '../cluster/data-at-risk';
+import { linkKey, type Overview } from '../cluster/history';
+import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/replication-lag';
 import type { WorldLink } from '../gen/meridian/v1/cluster_pb';
 import { formatByteRate, formatBytes, formatCompact, formatDuration, formatEventRate } from '../text/format';
 import { Icon } from '../ui/icon';

@@ -1,7 +1,7 @@
 import { REMEDIES } from 'virtual:reasons';
-import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/replication-lag';
-import { bucketMaxima, HOUR_MS, linkKey, type Overview } from '../cluster/history';
 import { isUnreachable } from '../cluster/data-at-risk';
+import { bucketMaxima, HOUR_MS, linkKey, type Overview } from '../cluster/history';
+import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/replication-lag';
 import type { LinkSample, WorldLink } from '../gen/meridian/v1/cluster_pb';
 import {
   formatByteRate,
@@ -11,11 +11,11 @@ import {
   formatDuration,
   formatEventRate,
 } from '../text/format';
-import { Dialog } from '../ui/dialog';
 import { DescriptionList } from '../ui/description-list';
+import { Dialog } from '../ui/dialog';
 import { Icon } from '../ui/icon';
-import { TimeSeriesChart } from '../ui/time-series-chart';
 import { StatusBadge } from '../ui/status-badge';
+import { TimeSeriesChart } from '../ui/time-series-chart';
 
 /** Each bucket covers 30 seconds. */
 const BUCKET_COUNT = 120;

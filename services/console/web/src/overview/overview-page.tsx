@@ -1,20 +1,20 @@
 import { getRouteApi, Navigate } from '@tanstack/react-router';
 import { lazy, Suspense } from 'react';
 import { usePermission } from '../api/permissions';
-import { linkKey } from '../cluster/history';
 import { isUnreachable } from '../cluster/data-at-risk';
+import { linkKey } from '../cluster/history';
 import { pickRegionNode } from '../cluster/node-state';
-import { useRetainedData } from '../cluster/use-retained-data';
 import { useNodeNames } from '../cluster/use-node-names';
 import { useOverview } from '../cluster/use-overview';
+import { useRetainedData } from '../cluster/use-retained-data';
 import type { WorldRegion } from '../gen/meridian/v1/cluster_pb';
-import { StaleDataNotice } from '../ui/stale-data-notice';
 import { Page, Panel } from '../ui/page';
+import { StaleDataNotice } from '../ui/stale-data-notice';
 import { StatusBadge } from '../ui/status-badge';
-import { LagMatrix } from './lag-matrix';
-import { RegionCard } from './region-card';
 import { clusterHealth } from './cluster-health';
+import { LagMatrix } from './lag-matrix';
 import styles from './overview.module.css';
+import { RegionCard } from './region-card';
 
 const route = getRouteApi('/');
 const LinkDialog = lazy(() => import('./link-dialog'));

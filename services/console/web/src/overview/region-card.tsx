@@ -1,7 +1,7 @@
 import { Link } from '@tanstack/react-router';
+import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { firstToFill, formatDiskFull, isFullSoon, usedFraction } from '../cluster/disk';
 import { bucketMaxima, type Overview } from '../cluster/history';
-import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { MissedLink } from '../cluster/missed-link';
 import type { NodeNames } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';

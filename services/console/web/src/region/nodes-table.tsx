@@ -1,9 +1,9 @@
 import { Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { formatDiskFull, isFullSoon, usedFraction } from '../cluster/disk';
-import { formatRetained, isNearLimit, type RetainedData, retainedFraction } from '../cluster/retained-data';
 import { type NodeNames, numberedName } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
+import { formatRetained, isNearLimit, type RetainedData, retainedFraction } from '../cluster/retained-data';
 import type { NodeUsage, WorldNode } from '../gen/meridian/v1/cluster_pb';
 import { formatBytes, formatPercent } from '../text/format';
 import { type Column, DataTable } from '../ui/data-table';

@@ -1,9 +1,9 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { lazy, Suspense } from 'react';
 import { useHasPermission } from '../api/permissions';
+import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { firstToFill, formatDiskFull } from '../cluster/disk';
 import { bucketMaxima, HOUR_MS } from '../cluster/history';
-import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { MissedLink } from '../cluster/missed-link';
 import { useRetainedData } from '../cluster/use-retained-data';
 import type { RegionSample } from '../gen/meridian/v1/cluster_pb';
@@ -16,8 +16,8 @@ import {
   pluralise,
 } from '../text/format';
 import { DescriptionList } from '../ui/description-list';
-import { StaleDataNotice } from '../ui/stale-data-notice';
 import { EmptyState, Page, Panel } from '../ui/page';
+import { StaleDataNotice } from '../ui/stale-data-notice';
 import { StatusBadge } from '../ui/status-badge';
 import { RegionActionDialog } from './actions';
 import { NodesTable } from './nodes-table';
@@ -26,7 +26,9 @@ import { ShardsTable } from './shards-table';
 import { useRegion } from './use-region';
 
 const route = getRouteApi('/regions/$region');
-const TimeSeriesChart = lazy(async () => ({ default: (await import('../ui/time-series-chart')).TimeSeriesChart }));
+const TimeSeriesChart = lazy(async () => ({
+  default: (await import('../ui/time-series-chart')).TimeSeriesChart,
+}));
 const BUCKET_COUNT = 120;
 
 /** Shows a region's nodes and shards, and the operations on them. */

@@ -4,8 +4,6 @@ import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
 import { formatLocalDate } from '../text/timestamps';
 import { ActionDialog } from '../ui/action-dialog';
 import { ErrorAlert } from '../ui/error-alert';
-import { formatDeletions } from './retention-status/deletion-preview';
-import { useDeletionPreview } from './retention-status/use-deletion-preview';
 import { LabelsField } from './labels-field';
 import { minRegionsError, minRegionsText, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
@@ -14,6 +12,8 @@ import { overrideArgs, overrideForms, parseOverrides, reducesAnyRetention } from
 import { RegionRetentionFields } from './region-retention-fields';
 import { ageError, ageText, parseRetention, retentionArgs, sizeError, sizeText } from './retention';
 import { RetentionFields } from './retention-fields';
+import { formatDeletions } from './retention-status/deletion-preview';
+import { useDeletionPreview } from './retention-status/use-deletion-preview';
 import { labelsText, parseLabels, partitionsError, updateArgs } from './settings';
 import { useTenantArgs } from './tenants';
 

@@ -1,7 +1,7 @@
 import type { QueryResult } from '../api/calls';
 import { formatDuration } from '../text/format';
-import { Icon } from './icon';
 import { ErrorAlert } from './error-alert';
+import { Icon } from './icon';
 import { useNow } from './use-now';
 
 /** Warns that the data is stale because the last call failed. Without data, shows only the error. */

@@ -5,12 +5,12 @@ import type { Invoice, InvoiceLine } from '../../gen/meridian/v1/invoice_pb';
 import { pluralise } from '../../text/format';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Dialog } from '../../ui/dialog';
+import { ErrorAlert } from '../../ui/error-alert';
 import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
-import { ErrorAlert } from '../../ui/error-alert';
+import { OptionalName } from '../components';
 import { groupDigits } from '../decimal';
 import { formatExactCount, parseCount } from '../meters';
-import { OptionalName } from '../components';
 import { BILLING, REPLAY_OPTIONS, withoutPlaceholder } from '../queries';
 
 type Row = LineFrame & { at: number };

@@ -9,23 +9,23 @@ import { type Invoice, Invoice_Kind, type InvoiceLine } from '../../gen/meridian
 import { downloadFile } from '../../streams/events/download';
 import { type Column, DataTable } from '../../ui/data-table';
 import { DescriptionList } from '../../ui/description-list';
+import { ErrorAlert } from '../../ui/error-alert';
 import { EmptyState, Panel } from '../../ui/page';
 import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
-import { ErrorAlert } from '../../ui/error-alert';
 import styles from '../billing.module.css';
 import { BillingFrame } from '../billing-frame';
+import { DialogButton, Loaded, NameSelect, OptionalName, PercentBar } from '../components';
 import { formatMoney, groupDigits, parseDecimal, percentage, sum } from '../decimal';
 import { capitalise } from '../meters';
-import { DialogButton, Loaded, NameSelect, OptionalName, PercentBar } from '../components';
 import { BILLING, USAGE_QUERY_OPTIONS, useMetering } from '../queries';
 import { useBillingSearch } from '../use-billing-search';
 import { CreditDialog } from './credit-dialog';
 import { FramesDialog } from './frames-dialog';
 import { NumberLink } from './number-link';
-import { VerificationPanel } from './verification-panel';
 import { SealDialog } from './seal-dialog';
 import { type LabelShare, labelKeys, sharesBy } from './shares';
+import { VerificationPanel } from './verification-panel';
 
 type InvoiceRef = { number: string } | { organisation: string; month: string };
 

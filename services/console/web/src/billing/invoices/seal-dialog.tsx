@@ -5,9 +5,9 @@ import type { Metering } from '../../gen/meridian/v1/terms_pb';
 import { pluralise } from '../../text/format';
 import { ActionDialog } from '../../ui/action-dialog';
 import { Dialog } from '../../ui/dialog';
+import { Checkbox, ExclusionList, NameSelect } from '../components';
 import { formatMoney } from '../decimal';
 import { monthsSince } from '../months';
-import { Checkbox, ExclusionList, NameSelect } from '../components';
 import { BILLING, REPLAY_OPTIONS, useOrganisations } from '../queries';
 import { NumberLink } from './number-link';
 

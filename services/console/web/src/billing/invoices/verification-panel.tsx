@@ -4,9 +4,9 @@ import type { CheckInvoiceResponse } from '../../gen/meridian/v1/billing_pb';
 import type { Invoice } from '../../gen/meridian/v1/invoice_pb';
 import { pluralise } from '../../text/format';
 import { CommandLine } from '../../ui/command-line';
+import { ErrorAlert } from '../../ui/error-alert';
 import { Panel } from '../../ui/page';
 import { StatusBadge } from '../../ui/status-badge';
-import { ErrorAlert } from '../../ui/error-alert';
 import { BILLING, REPLAY_OPTIONS } from '../queries';
 
 /** Verifies a sealed invoice by having the node recompute it. */

@@ -1,6 +1,6 @@
 import { expect, test } from 'vitest';
-import { toPublishJson } from './json-lines';
 import { buildEvent, headersError } from './draft-event';
+import { toPublishJson } from './json-lines';
 
 test('builds the same event as the CLI', () => {
   const of = (...inputText: Parameters<typeof buildEvent>) => toPublishJson(buildEvent(...inputText));

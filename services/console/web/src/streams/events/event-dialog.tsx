@@ -1,12 +1,12 @@
 import { formatCount } from '../../text/format';
 import { CopyButton } from '../../ui/copy-button';
-import { Dialog } from '../../ui/dialog';
 import { DescriptionList } from '../../ui/description-list';
+import { Dialog } from '../../ui/dialog';
 import { Time } from '../../ui/time';
 import type { Origins } from '../origins';
 import type { EventItem } from './item';
-import type { StreamRef } from './subscription';
 import { toJsonLine } from './json-lines';
+import type { StreamRef } from './subscription';
 import { decodeUtf8, escapeInvisible, hex } from './text';
 import { ValueView } from './value-view';
 

@@ -1,6 +1,6 @@
 import { expect, test } from 'vitest';
-import { matcher } from './filter';
 import { BoundedBuffer } from './bounded-buffer';
+import { matcher } from './filter';
 
 const bytes = (text: string) => new TextEncoder().encode(text);
 

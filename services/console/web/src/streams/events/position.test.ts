@@ -1,6 +1,6 @@
 import { expect, test } from 'vitest';
-import { cursorText, parseFrom, parseTime } from './start-position';
 import { Position } from './position';
+import { cursorText, parseFrom, parseTime } from './start-position';
 
 const lane = (partition: number, region = 1) => ({ partition, origin: { region, incarnation: 1 } }) as never;
 const events = (first: number, last: number) =>

@@ -8,9 +8,9 @@ import { Field } from '../../ui/field';
 import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
 import { useTenantArgs } from '../tenants';
+import { buildEvent, headersError, MAX_EVENT_BYTES } from './draft-event';
 import { sizeOf } from './item';
 import { toPublishJson } from './json-lines';
-import { buildEvent, headersError, MAX_EVENT_BYTES } from './draft-event';
 
 /** For a longer event, the dialog suggests publishing from a file. */
 const MAX_COMMAND_LENGTH = 4000;

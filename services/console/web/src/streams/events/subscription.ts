@@ -10,8 +10,8 @@ import {
   type SubscribeResponse,
   SubscribeStart_Format,
 } from '../../gen/meridian/v1/events_pb';
-import type { StartPosition } from './start-position';
 import { Position } from './position';
+import type { StartPosition } from './start-position';
 
 /** The flow-control window. More data would only queue in the browser. */
 const CREDIT_BYTES = 4n << 20n;

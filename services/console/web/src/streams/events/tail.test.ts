@@ -8,8 +8,8 @@ import {
   SubscribeResponseSchema,
   type SubscribeStart,
 } from '../../gen/meridian/v1/events_pb';
-import { latestFrom, type StartPosition } from './start-position';
 import type { EventItem } from './item';
+import { latestFrom, type StartPosition } from './start-position';
 import { Subscription } from './subscription';
 import { Tail } from './tail';
 

@@ -2,8 +2,8 @@
 
 import type { Lane } from '../../gen/meridian/v1/common_pb';
 import type { Events, Gap, StoredEvent } from '../../gen/meridian/v1/events_pb';
-import { type Filter, matcher } from './filter';
 import { BoundedBuffer } from './bounded-buffer';
+import { type Filter, matcher } from './filter';
 import { type Item, type ItemOrigin, sizeOf } from './item';
 import type { Subscription, SubscriptionListener } from './subscription';
 

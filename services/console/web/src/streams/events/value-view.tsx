@@ -1,10 +1,10 @@
 import { useMemo, useState } from 'react';
 import { formatBytes as size } from '../../text/format';
 import { CopyButton } from '../../ui/copy-button';
+import { downloadFile } from './download';
 import styles from './events.module.css';
 import { parseJson } from './json';
 import { JsonTree } from './json-tree';
-import { downloadFile } from './download';
 import { decodeUtf8, escapeMultiline, hexLines, truncateUtf8 } from './text';
 
 /** The number of bytes shown until the user expands the value. */

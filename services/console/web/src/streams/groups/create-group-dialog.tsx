@@ -9,8 +9,8 @@ import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
 import { nameError } from '../settings';
 import { useTenantArgs } from '../tenants';
-import { GROUP_START_PRESETS } from './start-presets';
 import { SCOPES, type Scope, scopeText, startOf, toAbsolutePosition } from './groups';
+import { GROUP_START_PRESETS } from './start-presets';
 
 interface CreateGroupDialogProps {
   source: StreamRef;

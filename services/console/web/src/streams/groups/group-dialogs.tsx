@@ -7,8 +7,8 @@ import { Dialog } from '../../ui/dialog';
 import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
 import { useTenantArgs } from '../tenants';
-import { GROUP_START_PRESETS } from './start-presets';
 import { describeReset, formatMemberCount, kindOf, startOf, toAbsolutePosition, undoArgs } from './groups';
+import { GROUP_START_PRESETS } from './start-presets';
 
 interface GroupDialogProps {
   source: StreamRef;

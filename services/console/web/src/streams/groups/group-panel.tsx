@@ -4,8 +4,8 @@ import { formatDuration } from '../../text/format';
 import { CommandLine } from '../../ui/command-line';
 import { type Column, DataTable } from '../../ui/data-table';
 import { DescriptionList } from '../../ui/description-list';
-import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { EmptyState, Panel } from '../../ui/page';
+import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
 import type { StreamRef } from '../events/subscription';
@@ -24,8 +24,8 @@ import {
   unassignedPartitions,
 } from './groups';
 import type { GroupAction } from './groups-search';
-import { QueueSettingsDialog, RedriveDialog } from './queue-dialogs';
 import { QueueDetails } from './queue-details';
+import { QueueSettingsDialog, RedriveDialog } from './queue-dialogs';
 import { QueueEventLookup } from './queue-event-lookup';
 import { useGroup } from './use-groups';
 

@@ -6,8 +6,8 @@ import type { Group, GroupLag, GroupSummary } from '../../gen/meridian/v1/groups
 import { formatCount, pluralise } from '../../text/format';
 import { CommandLine } from '../../ui/command-line';
 import { type Column, DataTable } from '../../ui/data-table';
-import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { EmptyState, Panel } from '../../ui/page';
+import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
 import type { StreamRef } from '../events/subscription';

@@ -2,15 +2,21 @@ import { useRpcQuery } from '../../api/calls';
 import { useTopology } from '../../cluster/use-topology';
 import { QueueService } from '../../gen/meridian/v1/queues_pb';
 import { CommandLine } from '../../ui/command-line';
+import { ErrorAlert } from '../../ui/error-alert';
 import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
-import { ErrorAlert } from '../../ui/error-alert';
 import { useNow } from '../../ui/use-now';
 import type { StreamRef } from '../events/subscription';
 import { escapeInvisible } from '../events/text';
 import { origins } from '../origins';
 import { useTenantArgs } from '../tenants';
-import { describeQueuedEvent, type EventPosition, formatPosition, laneOf, parsePosition } from './queued-event';
+import {
+  describeQueuedEvent,
+  type EventPosition,
+  formatPosition,
+  laneOf,
+  parsePosition,
+} from './queued-event';
 
 interface QueueEventLookupProps {
   source: StreamRef;

@@ -2,8 +2,8 @@ import type { Transport } from '@connectrpc/connect';
 import { useQuery } from '@tanstack/react-query';
 import { useBackend } from '../../api/backend';
 import { call, type QueryResult, toQueryResult, useRpcQuery } from '../../api/calls';
-import { useSession } from '../../api/session';
 import { isPermanentError } from '../../api/errors';
+import { useSession } from '../../api/session';
 import { type GetGroupResponse, GroupService, type GroupSummary } from '../../gen/meridian/v1/groups_pb';
 import type { StreamRef } from '../events/subscription';
 

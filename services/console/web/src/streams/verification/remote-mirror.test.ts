@@ -1,8 +1,8 @@
 import { Code, ConnectError, createRouterTransport } from '@connectrpc/connect';
 import { expect, test, vi } from 'vitest';
 import { ClusterService } from '../../gen/meridian/v1/cluster_pb';
-import { verify } from './verify';
 import { remoteMirrors } from './remote-mirror';
+import { verify } from './verify';
 
 vi.setConfig({ testTimeout: 60_000 });
 

@@ -5,9 +5,9 @@ import { useBackend } from '../../api/backend';
 import { regionNodes } from '../../cluster/region-nodes';
 import type { GetTopologyResponse } from '../../gen/meridian/v1/cluster_pb';
 import type { StreamRef } from '../events/subscription';
-import { type Progress, verify } from './verify';
 import { remoteMirrors } from './remote-mirror';
 import type { Report } from './report';
+import { type Progress, verify } from './verify';
 
 export type VerificationState =
   | { status: 'none' }

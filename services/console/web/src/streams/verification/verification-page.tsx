@@ -5,17 +5,17 @@ import { formatBytes, formatCount, formatPercent, pluralise } from '../../text/f
 import { CommandLine } from '../../ui/command-line';
 import { CopyButton } from '../../ui/copy-button';
 import { type Column, DataTable } from '../../ui/data-table';
-import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { Panel } from '../../ui/page';
+import { StaleDataNotice } from '../../ui/stale-data-notice';
 import { StatusBadge, type Tone } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
 import type { StreamRef } from '../events/subscription';
 import { StreamFrame } from '../stream-frame';
 import { useTenantArgs } from '../tenants';
-import type { Progress } from './verify';
 import { canConverge, type LaneReport, type MirrorReport, type Report } from './report';
-import { useVerification } from './use-verification';
 import { describeProblem, formatReport, listProblems, verdict, writers } from './report-text';
+import { useVerification } from './use-verification';
+import type { Progress } from './verify';
 
 const route = getRouteApi('/streams/$tenant/$stream/proof');
 /** Further problems appear only in the table. */

@@ -3,9 +3,9 @@
 import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { LaneSchema } from '../../gen/meridian/v1/common_pb';
-import { type Digest, type Mirror, type Progress, ReadError, verify } from './verify';
 import type { Report } from './report';
 import { verdict } from './report-text';
+import { type Digest, type Mirror, type Progress, ReadError, verify } from './verify';
 
 /** The first offset, the event count and the content. */
 type Frame = [first: number, events: number, content: number];

@@ -1,6 +1,5 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { AccessService, type ServiceAccount } from '../gen/meridian/v1/access_pb';
 import { escapeInvisible } from '../streams/events/text';
 import { ActionDialog } from '../ui/action-dialog';
@@ -73,7 +72,6 @@ function createKeyLink({ name }: ServiceAccount) {
 }
 
 function CreateDialog({ onClose }: { onClose: () => void }) {
-  const create = useRpcMutation(AccessService.method.createServiceAccount);
   const [short, setShort] = useState('');
   const [description, setDescription] = useState('');
   const name = short.startsWith('service:') ? short : `service:${short}`;
@@ -86,8 +84,8 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
       verb="Create"
       command={isReady ? ['service-account', 'create', name, ...descriptionArgs] : undefined}
       isReady={isReady}
-      mutation={create}
-      onRun={() => create.run({ name, description }, onClose)}
+      method={AccessService.method.createServiceAccount}
+      request={{ name, description }}
       onClose={onClose}
     >
       <TextField
@@ -111,15 +109,14 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 }
 
 function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useRpcMutation(AccessService.method.deleteServiceAccount);
   return (
     <ActionDialog
       title={`Delete ${name}`}
       verb="Delete permanently"
       command={['service-account', 'delete', name]}
       confirm={name}
-      mutation={remove}
-      onRun={() => remove.run({ name }, onClose)}
+      method={AccessService.method.deleteServiceAccount}
+      request={{ name }}
       onClose={onClose}
     >
       <p>

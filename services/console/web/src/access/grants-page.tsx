@@ -1,6 +1,5 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useCallback, useMemo, useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { AccessService, type Grant } from '../gen/meridian/v1/access_pb';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
@@ -115,7 +114,6 @@ interface CreateDialogProps {
 }
 
 function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
-  const create = useRpcMutation(AccessService.method.createGrant);
   const [principal, setPrincipal] = useState(initial.principal);
   const [role, setRole] = useState<Role>(isRole(initial.role) ? initial.role : 'viewer');
   const [resource, setResource] = useState(initial.resource);
@@ -129,8 +127,8 @@ function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
       verb="Create"
       command={isReady ? ['grant', 'create', principal, role, resource] : undefined}
       isReady={isReady}
-      mutation={create}
-      onRun={() => create.run({ grant: { principal, role, resource } }, onClose)}
+      method={AccessService.method.createGrant}
+      request={{ grant: { principal, role, resource } }}
       onClose={onClose}
     >
       <TextField
@@ -164,7 +162,6 @@ function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
 }
 
 function DeleteDialog({ grant, onClose }: { grant: GrantFields; onClose: () => void }) {
-  const remove = useRpcMutation(AccessService.method.deleteGrant);
   const { principal, role, resource } = grant;
   if (resource === '') {
     return (
@@ -178,8 +175,8 @@ function DeleteDialog({ grant, onClose }: { grant: GrantFields; onClose: () => v
       title="Revoke grant"
       verb="Revoke"
       command={['grant', 'delete', principal, role, resource]}
-      mutation={remove}
-      onRun={() => remove.run({ grant: { principal, role, resource } }, onClose)}
+      method={AccessService.method.deleteGrant}
+      request={{ grant: { principal, role, resource } }}
       onClose={onClose}
     >
       <p>

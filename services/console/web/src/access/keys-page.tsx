@@ -9,6 +9,8 @@ import { ChoiceField } from '../ui/choice-field';
 import { CopyButton } from '../ui/copy-button';
 import type { Column } from '../ui/data-table';
 import { Dialog } from '../ui/dialog';
+import { FormDialog } from '../ui/form-dialog';
+import { ResultFooter } from '../ui/result-footer';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
@@ -120,7 +122,7 @@ function CreateDialog({ initial, onClose }: { initial: string; onClose: () => vo
   if (created !== undefined) return <SecretDialog created={created} onClose={onClose} />;
   const isReady = principal !== '' && principalError(principal) === undefined;
   return (
-    <ActionDialog
+    <FormDialog
       title="Create API key"
       verb="Create"
       command={
@@ -137,7 +139,7 @@ function CreateDialog({ initial, onClose }: { initial: string; onClose: () => vo
       }
       isReady={isReady}
       mutation={create}
-      onRun={() => {
+      onSubmit={() => {
         const expiresAtMs = days === 0 ? 0n : BigInt(Date.now() + days * DAY_MS);
         create.run({ principal, expiresAtMs }, (response) => {
           setCreated(response);
@@ -158,7 +160,7 @@ function CreateDialog({ initial, onClose }: { initial: string; onClose: () => vo
         onChange={setPrincipal}
       />
       <ChoiceField label="Expires after" value={days} choices={LIFETIMES} onChange={setDays} />
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
@@ -201,26 +203,21 @@ function SecretDialog({
             chmod 600 {file} && MERIDIAN_API_KEY_FILE={file} meridian auth whoami
           </code>
         </div>
-        <footer className="dialog-foot">
-          <button type="button" className="primary" onClick={onClose}>
-            I have saved the key
-          </button>
-        </footer>
+        <ResultFooter label="I have saved the key" hasInitialFocus={false} onClick={onClose} />
       </div>
     </Dialog>
   );
 }
 
 function RevokeDialog({ id, isOwn, onClose }: { id: string; isOwn: boolean; onClose: () => void }) {
-  const revoke = useRpcMutation(AccessService.method.revokeApiKey);
   return (
     <ActionDialog
       title="Revoke API key"
       verb="Revoke permanently"
       command={['api-key', 'revoke', id]}
       confirm={id}
-      mutation={revoke}
-      onRun={() => revoke.run({ id }, onClose)}
+      method={AccessService.method.revokeApiKey}
+      request={{ id }}
       onClose={onClose}
     >
       <p>Within 5 seconds, requests with this key are rejected and its open connections are closed.</p>

@@ -1,6 +1,5 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
 import { AccessService, type Tenant } from '../gen/meridian/v1/access_pb';
 import { nameError } from '../streams/settings';
@@ -68,7 +67,6 @@ const COLUMNS: Column<Tenant>[] = [
 ];
 
 function CreateDialog({ onClose }: { onClose: () => void }) {
-  const create = useRpcMutation(AccessService.method.createTenant);
   const [name, setName] = useState('');
   const isReady = name !== '' && nameError(name) === undefined;
   return (
@@ -77,8 +75,8 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
       verb="Create"
       command={isReady ? ['tenant', 'create', name] : undefined}
       isReady={isReady}
-      mutation={create}
-      onRun={() => create.run({ name }, onClose)}
+      method={AccessService.method.createTenant}
+      request={{ name }}
       onClose={onClose}
     >
       <TextField
@@ -95,15 +93,14 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 }
 
 function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useRpcMutation(AccessService.method.deleteTenant);
   return (
     <ActionDialog
       title={`Delete tenant ${name}`}
       verb="Delete permanently"
       command={['tenant', 'delete', name]}
       confirm={name}
-      mutation={remove}
-      onRun={() => remove.run({ name }, onClose)}
+      method={AccessService.method.deleteTenant}
+      request={{ name }}
       onClose={onClose}
     >
       <p>All grants on this tenant are also deleted. You must delete the tenant's streams first.</p>

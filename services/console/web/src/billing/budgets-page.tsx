@@ -7,6 +7,7 @@ import type { Budget } from '../gen/meridian/v1/terms_pb';
 import { labelsText, nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
+import { FormDialog } from '../ui/form-dialog';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
@@ -174,7 +175,7 @@ function BudgetDialog({
       ? { organisation, name, amount, labels, thresholds }
       : undefined;
   return (
-    <ActionDialog
+    <FormDialog
       title={before ? `Edit budget ${organisation}/${name}` : 'Create budget'}
       verb={before ? 'Save' : 'Create'}
       command={
@@ -192,7 +193,7 @@ function BudgetDialog({
       }
       isReady={budget !== undefined}
       mutation={put}
-      onRun={() => put.run({ budget }, onClose)}
+      onSubmit={() => put.run({ budget }, onClose)}
       onClose={onClose}
     >
       {before === undefined && (
@@ -232,20 +233,19 @@ function BudgetDialog({
         value={labelLines}
         onChange={setLabelLines}
       />
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
 function DeleteDialog({ row, onClose }: { row: string; onClose: () => void }) {
-  const remove = useRpcMutation(BILLING.deleteBudget);
   const [organisation = '', name = ''] = row.split('/');
   return (
     <ActionDialog
       title={`Delete budget ${row}`}
       verb="Delete"
       command={['budget', 'delete', organisation, name]}
-      mutation={remove}
-      onRun={() => remove.run({ organisation, name }, onClose)}
+      method={BILLING.deleteBudget}
+      request={{ organisation, name }}
       onClose={onClose}
     >
       <p>The budget's alerts stop. Recorded spend is not affected.</p>

@@ -3,9 +3,9 @@ import { useState } from 'react';
 import { useRpcMutation, useRpcQuery } from '../api/calls';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
-import { ActionDialog } from '../ui/action-dialog';
 import { ErrorAlert } from '../ui/error-alert';
 import { Field } from '../ui/field';
+import { FormDialog } from '../ui/form-dialog';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { LinesField } from './components';
@@ -67,14 +67,14 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
   const lineError =
     line === undefined ? undefined : `Line ${line}: ${text.split('\n')[Number(line) - 1] ?? ''}`;
   return (
-    <ActionDialog
+    <FormDialog
       title={before ? `Edit rate card ${name}` : 'Create rate card'}
       verb="Apply"
       wide
       command={isReady ? ['rate-card', 'apply', name, `${name}.toml`] : undefined}
       isReady={isReady}
       mutation={apply}
-      onRun={run}
+      onSubmit={run}
       onClose={onClose}
     >
       <div className="fields">
@@ -121,6 +121,6 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
         <span role="status">{checked !== undefined && <StatusBadge tone="good">{checked}</StatusBadge>}</span>
       </div>
       <ErrorAlert apiError={check.apiError} />
-    </ActionDialog>
+    </FormDialog>
   );
 }

@@ -1,5 +1,5 @@
 import { useNavigate, useParams } from '@tanstack/react-router';
-import { useRpcMutation, useRpcQuery } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { useHasPermission } from '../api/permissions';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
 import { downloadFile } from '../streams/events/download';
@@ -118,7 +118,6 @@ function Details({
 }
 
 function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useRpcMutation(BILLING.deleteRateCard);
   const navigate = useNavigate();
   return (
     <ActionDialog
@@ -126,8 +125,9 @@ function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) 
       verb="Delete permanently"
       command={['rate-card', 'delete', name]}
       confirm={name}
-      mutation={remove}
-      onRun={() => remove.run({ name }, () => void navigate({ to: '/billing/cards' }))}
+      method={BILLING.deleteRateCard}
+      request={{ name }}
+      onSuccess={() => void navigate({ to: '/billing/cards' })}
       onClose={onClose}
     >
       <p>A rate card cannot be deleted while an organisation uses it. Existing invoices are not affected.</p>

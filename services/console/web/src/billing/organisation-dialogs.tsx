@@ -4,6 +4,7 @@ import { useRpcMutation } from '../api/calls';
 import type { Organisation } from '../gen/meridian/v1/terms_pb';
 import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
+import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
 import { Checkbox, LinesField, NameSelect } from './components';
 import {
@@ -50,13 +51,13 @@ export function OrganisationDialog({
     put.reset();
   };
   return (
-    <ActionDialog
+    <FormDialog
       title={before ? `Edit organisation ${name}` : 'Create organisation'}
       verb={before ? 'Save' : 'Create'}
       command={isReady ? ['organisation', before ? 'update' : 'create', name, ...args] : undefined}
       isReady={isReady}
       mutation={put}
-      onRun={() =>
+      onSubmit={() =>
         put.run({ organisation: { name, ...terms }, expectedVersion: before?.version ?? 0n }, onClose)
       }
       onClose={onClose}
@@ -120,12 +121,11 @@ export function OrganisationDialog({
           </button>
         </p>
       )}
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
 export function DeleteOrganisationDialog({ name, onClose }: { name: string; onClose: () => void }) {
-  const remove = useRpcMutation(BILLING.deleteOrganisation);
   const navigate = useNavigate();
   const [force, setForce] = useState(false);
   return (
@@ -134,8 +134,9 @@ export function DeleteOrganisationDialog({ name, onClose }: { name: string; onCl
       verb="Delete permanently"
       command={['organisation', 'delete', name, ...(force ? ['--force'] : [])]}
       confirm={name}
-      mutation={remove}
-      onRun={() => remove.run({ name, force }, () => void navigate({ to: '/billing/organisations' }))}
+      method={BILLING.deleteOrganisation}
+      request={{ name, force }}
+      onSuccess={() => void navigate({ to: '/billing/organisations' })}
       onClose={onClose}
     >
       <p>

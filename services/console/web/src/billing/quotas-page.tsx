@@ -8,6 +8,7 @@ import { nameError } from '../streams/settings';
 import { SYSTEM_TENANT, useTenants } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
+import { FormDialog } from '../ui/form-dialog';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
@@ -187,13 +188,13 @@ function QuotaDialog({
     metering.metering === undefined &&
     (after.storedBytes ?? after.mirroredBytes) !== undefined;
   return (
-    <ActionDialog
+    <FormDialog
       title={before ? `Edit quota for ${holder}` : 'Create quota'}
       verb="Save"
       command={isReady ? ['quota', 'set', ...holderArgs(holder), ...args] : undefined}
       isReady={isReady}
       mutation={put}
-      onRun={() => put.run({ quota: { ...holderField(holder), ...after } }, onClose)}
+      onSubmit={() => put.run({ quota: { ...holderField(holder), ...after } }, onClose)}
       onClose={onClose}
     >
       {before === undefined && (
@@ -229,19 +230,18 @@ function QuotaDialog({
           A limit on stored or mirrored bytes permanently enables metering, with one-hour windows.
         </p>
       )}
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
 function DeleteDialog({ holder, onClose }: { holder: string; onClose: () => void }) {
-  const remove = useRpcMutation(BILLING.deleteQuota);
   return (
     <ActionDialog
       title={`Delete quota for ${holder}`}
       verb="Delete"
       command={['quota', 'delete', ...holderArgs(holder)]}
-      mutation={remove}
-      onRun={() => remove.run(holderField(holder), onClose)}
+      method={BILLING.deleteQuota}
+      request={holderField(holder)}
       onClose={onClose}
     >
       <p>All limits in this quota are removed within a second.</p>

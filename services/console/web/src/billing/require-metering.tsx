@@ -1,7 +1,6 @@
 // Renders a billing page only if metering is enabled, and otherwise offers to enable it.
 
 import { type ReactNode, useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { useHasPermission } from '../api/permissions';
 import type { RegionWatermark } from '../gen/meridian/v1/billing_pb';
 import type { Metering } from '../gen/meridian/v1/terms_pb';
@@ -49,7 +48,6 @@ function NotMetered() {
 }
 
 function StartDialog({ onClose }: { onClose: () => void }) {
-  const start = useRpcMutation(BILLING.startMetering);
   const [inputText, setInputText] = useState('1h');
   const windowMs = parseDuration(inputText) ?? 0n;
   const isReady = windowMs > 0n && windowMs % 1000n === 0n && 3_600_000n % windowMs === 0n;
@@ -60,8 +58,8 @@ function StartDialog({ onClose }: { onClose: () => void }) {
       command={isReady ? ['billing', 'start', '--window', inputText.trim()] : undefined}
       confirm="meter"
       isReady={isReady}
-      mutation={start}
-      onRun={() => start.run({ windowMs }, onClose)}
+      method={BILLING.startMetering}
+      request={{ windowMs }}
       onClose={onClose}
     >
       <p>

@@ -7,6 +7,7 @@ import { ClusterService, type WorldRegion } from '../gen/meridian/v1/cluster_pb'
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
 import { Dialog } from '../ui/dialog';
+import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
 import {
   type Forecast,
@@ -60,9 +61,6 @@ export function RegionActionDialog({ action, node, shard, ...props }: RegionActi
 }
 
 function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { node: number; undo: boolean }) {
-  const drain = useRpcMutation(ClusterService.method.drainNode, {
-    node: pickRegionNode(state.nodes, region.name, node),
-  });
   const name = state.nameOf(node);
   const forecast = undo ? forecastUndrain(node, state) : forecastDrain(node, state);
   return (
@@ -71,8 +69,11 @@ function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { nod
       verb={undo ? 'Undrain' : 'Drain'}
       command={['node', 'drain', String(node), ...(undo ? ['--undo'] : [])]}
       isReady={forecast.rejection === undefined}
-      mutation={drain}
-      onRun={() => drain.run({ node, undo }, onClose)}
+      method={ClusterService.method.drainNode}
+      callOptions={{
+        node: pickRegionNode(state.nodes, region.name, node),
+      }}
+      request={{ node, undo }}
       onClose={onClose}
     >
       <ForecastText forecast={forecast} state={state} />
@@ -81,9 +82,6 @@ function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { nod
 }
 
 function RemoveDialog({ region, state, node, onClose }: ActionProps & { node: number }) {
-  const remove = useRpcMutation(ClusterService.method.removeNode, {
-    node: pickRegionNode(state.nodes, region.name, node),
-  });
   const name = state.nameOf(node);
   const forecast = forecastRemoval(node, state);
   return (
@@ -93,8 +91,11 @@ function RemoveDialog({ region, state, node, onClose }: ActionProps & { node: nu
       command={['node', 'remove', String(node)]}
       confirm={name}
       isReady={forecast.rejection === undefined}
-      mutation={remove}
-      onRun={() => remove.run({ node }, onClose)}
+      method={ClusterService.method.removeNode}
+      callOptions={{
+        node: pickRegionNode(state.nodes, region.name, node),
+      }}
+      request={{ node }}
       onClose={onClose}
     >
       <ForecastText forecast={forecast} state={state} />
@@ -123,7 +124,7 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
   const isChosen = from !== undefined && to !== undefined;
   const forecast: Forecast = isChosen ? forecastMove(shard, from, to, state.nameOf) : { effects: [] };
   return (
-    <ActionDialog
+    <FormDialog
       title={`Move a replica of ${shard.name}`}
       verb="Move"
       command={
@@ -133,7 +134,7 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
       }
       isReady={isChosen && forecast.rejection === undefined}
       mutation={move}
-      onRun={() => {
+      onSubmit={() => {
         if (isChosen) move.run({ origin: shard.origin, number: shard.number, from, to }, onClose);
       }}
       onClose={onClose}
@@ -162,7 +163,7 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
       ) : (
         <p>Every active node in the region already has a replica of this shard. Add a node first.</p>
       )}
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
@@ -170,9 +171,6 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
   const [inputText, setInputText] = useState<string>();
   const text = inputText ?? String(state.replication);
   const replicas = /^\d+$/.test(text) ? Number(text) : 0;
-  const set = useRpcMutation(ClusterService.method.setReplication, {
-    node: pickRegionNode(state.nodes, region.name),
-  });
   const isNumber = replicas >= 1 && replicas <= 255;
   const forecast = forecastReplication(replicas, state);
   return (
@@ -183,8 +181,11 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
         isNumber ? ['region', 'set-replication', String(replicas), '--region', region.name] : undefined
       }
       isReady={isNumber && replicas !== state.replication && forecast.rejection === undefined}
-      mutation={set}
-      onRun={() => set.run({ replicas }, onClose)}
+      method={ClusterService.method.setReplication}
+      callOptions={{
+        node: pickRegionNode(state.nodes, region.name),
+      }}
+      request={{ replicas }}
       onClose={onClose}
     >
       <TextField

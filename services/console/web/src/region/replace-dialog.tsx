@@ -1,7 +1,7 @@
 import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
-import { ActionDialog } from '../ui/action-dialog';
+import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
 import type { ActionProps } from './actions';
 import { forecastReplacement } from './forecast';
@@ -49,7 +49,7 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
   );
   const forecast = forecastReplacement(node, state);
   return (
-    <ActionDialog
+    <FormDialog
       title={`Replace ${state.nameOf(node)}`}
       verb="Replace permanently"
       command={
@@ -74,7 +74,7 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
       confirm={state.nameOf(node)}
       isReady={isReady && forecast.rejection === undefined}
       mutation={add}
-      onRun={() => {
+      onSubmit={() => {
         const { disk: diskUuid, peer, client } = fieldValues;
         add.run(
           {
@@ -108,6 +108,6 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
           onChange={(to) => setValues({ ...values, [name]: to.trim() })}
         />
       ))}
-    </ActionDialog>
+    </FormDialog>
   );
 }

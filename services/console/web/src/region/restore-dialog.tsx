@@ -4,7 +4,7 @@ import { atSentenceStart, formatList, type NodeNames } from '../cluster/node-nam
 import { nodeState } from '../cluster/node-state';
 import { ClusterService, type Node } from '../gen/meridian/v1/cluster_pb';
 import { formatBytes, formatCount, pluralise } from '../text/format';
-import { ActionDialog } from '../ui/action-dialog';
+import { FormDialog } from '../ui/form-dialog';
 import type { ActionProps } from './actions';
 import { type NodeReport, planRestore, type RestorePlan } from './restore-plan';
 
@@ -34,7 +34,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
     .map(({ id }) => nameOf(id));
   const stillReachable = lost.filter((node) => reported.some(({ shards }) => shards.node === node));
   return (
-    <ActionDialog
+    <FormDialog
       title={`Restore region ${region.name}`}
       verb="Restore"
       command={lost.length === 0 ? undefined : ['region', 'restore', region.name, '--lost', lost.join(',')]}
@@ -50,7 +50,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
         !restorePlan.hasMajority
       }
       mutation={restore}
-      onRun={() => {
+      onSubmit={() => {
         if (restorePlan !== undefined) restore.run({ ...restorePlan.request, timeoutMs: 25_000n }, onClose);
       }}
       onClose={onClose}
@@ -93,7 +93,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
           {pendingNodes.length === 1 ? 'is live but has' : 'are live but have'} not responded yet. Retrying…
         </p>
       )}
-    </ActionDialog>
+    </FormDialog>
   );
 }
 

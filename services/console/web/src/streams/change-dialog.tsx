@@ -2,8 +2,8 @@ import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
 import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
 import { formatLocalDate } from '../text/timestamps';
-import { ActionDialog } from '../ui/action-dialog';
 import { ErrorAlert } from '../ui/error-alert';
+import { FormDialog } from '../ui/form-dialog';
 import { LabelsField } from './labels-field';
 import { minRegionsError, minRegionsText, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
@@ -73,14 +73,14 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
   const lost = isRetentionReduced && !isQuerying ? formatDeletions(losses) : undefined;
   const isChanged = args.length > 3;
   return (
-    <ActionDialog
+    <FormDialog
       title={`Edit ${name.stream}`}
       verb="Save"
       command={isChanged ? [...args, ...tenantArgs] : undefined}
       isReady={isReady && isChanged && !hasConflict && !isQuerying}
       confirm={isQuerying || lost !== undefined ? name.stream : undefined}
       mutation={update}
-      onRun={() => {
+      onSubmit={() => {
         if (typeof parsedLabels === 'string') return;
         const changed = {
           ...settings,
@@ -125,6 +125,6 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
       {isRetentionReduced && <ErrorAlert apiError={losses.apiError} />}
       <MinRegionsField value={regions} onChange={setRegions} />
       <LabelsField value={labels} onChange={setLabels} />
-    </ActionDialog>
+    </FormDialog>
   );
 }

@@ -2,8 +2,9 @@ import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
 import { type CreateStreamResponse, StreamService } from '../gen/meridian/v1/streams_pb';
-import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
+import { FormDialog } from '../ui/form-dialog';
+import { ResultFooter } from '../ui/result-footer';
 import { TextField } from '../ui/text-field';
 import { LabelsField } from './labels-field';
 import { minRegionsError, parseMinRegions } from './min-regions';
@@ -60,17 +61,13 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
             nodes={created.unheard}
             consequence="A node accepts events for the stream once it has applied the change."
           />
-          <footer className="dialog-foot">
-            <button type="button" className="primary" data-first onClick={show}>
-              View stream
-            </button>
-          </footer>
+          <ResultFooter label="View stream" onClick={show} />
         </div>
       </Dialog>
     );
   }
   return (
-    <ActionDialog
+    <FormDialog
       title="Create stream"
       verb="Create"
       command={
@@ -78,7 +75,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       }
       isReady={isReady}
       mutation={create}
-      onRun={() => {
+      onSubmit={() => {
         if (typeof parsedLabels === 'string') return;
         const settings = { partitions: Number(partitions), labels: { ...parsedLabels }, ...guarantees };
         create.run(
@@ -104,6 +101,6 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
       <MinRegionsField value={regions} onChange={setRegions} />
       <LabelsField value={labels} onChange={setLabels} />
-    </ActionDialog>
+    </FormDialog>
   );
 }

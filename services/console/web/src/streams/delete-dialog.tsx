@@ -4,8 +4,8 @@ import { useRpcMutation, useRpcQuery } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { type Stream, StreamService, type UnheardNode } from '../gen/meridian/v1/streams_pb';
 import { formatBytes, pluralise } from '../text/format';
-import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
+import { FormDialog } from '../ui/form-dialog';
 import { PROPAGATION_TIMEOUT_MS } from './create-dialog';
 import { sampleSizes } from './publish-rate';
 import { useTenantArgs } from './tenants';
@@ -43,13 +43,13 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
   const sizes = data && [...sampleSizes(data.lanes, 0).sizes.values()];
   const sum = (part: 'events' | 'bytes') => (sizes ?? []).reduce((all, size) => all + size[part], 0n);
   return (
-    <ActionDialog
+    <FormDialog
       title={`Delete ${stream}`}
       verb="Delete permanently"
       command={['stream', 'delete', stream, ...tenantArgs]}
       confirm={stream}
       mutation={remove}
-      onRun={() =>
+      onSubmit={() =>
         remove.run({ stream: name, streamId: id, timeoutMs: PROPAGATION_TIMEOUT_MS }, (response) => {
           if (response.unheard.length === 0) leave();
           else setUnheard(response.unheard);
@@ -64,6 +64,6 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
           : `: ${pluralise(sum('events'), 'event')}, ${formatBytes(sum('bytes'))} in this region alone.`}{' '}
         Its publishers and consumers will get errors.
       </p>
-    </ActionDialog>
+    </FormDialog>
   );
 }

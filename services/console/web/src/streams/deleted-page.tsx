@@ -1,5 +1,4 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
-import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
 import { useHasPermission } from '../api/permissions';
 import { formatList } from '../cluster/node-names';
@@ -147,7 +146,6 @@ function DeletedStream({ row, tenant, onForget }: DeletedStreamProps) {
 }
 
 function ForgetDialog({ row, tenant, onClose }: { row: DeletionRow; tenant: string; onClose: () => void }) {
-  const settle = useRpcMutation(StreamService.method.settleDeletion);
   const tenantArgs = useTenantArgs(tenant);
   const { id, name, events, deletion } = row;
   return (
@@ -156,8 +154,8 @@ function ForgetDialog({ row, tenant, onClose }: { row: DeletionRow; tenant: stri
       verb="Discard permanently"
       command={['stream', 'forget', String(id), ...tenantArgs]}
       confirm={name}
-      mutation={settle}
-      onRun={() => settle.run({ tenant, streamId: id, strays: deletion.strays }, onClose)}
+      method={StreamService.method.settleDeletion}
+      request={{ tenant, streamId: id, strays: deletion.strays }}
       onClose={onClose}
     >
       <p>{pluralise(events, 'event')} that arrived after the deletion will be deleted in every region.</p>

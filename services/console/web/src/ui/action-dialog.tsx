@@ -1,93 +1,21 @@
-import { type FormEvent, type ReactNode, useId, useState } from 'react';
-import type { RpcMutation } from '../api/calls';
-import { CommandLine } from './command-line';
-import { Dialog } from './dialog';
-import { ErrorAlert } from './error-alert';
+import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from '@bufbuild/protobuf';
+import { type CallOptions, useRpcMutation } from '../api/calls';
+import { FormDialog, type FormDialogProps } from './form-dialog';
 
-interface ActionDialogProps {
-  title: string;
-  /** The label of the submit button. */
-  verb: string;
-  /** A description of the effect, and the form fields. */
-  children: ReactNode;
-  /** The equivalent CLI arguments, without `meridian`. Omit while the form is incomplete. */
-  command?: readonly string[] | undefined;
-  /** A line piped to the command. */
-  input?: string | undefined;
-  /** Text that the user must type to confirm an irreversible action. */
-  confirm?: string | undefined;
-  /** Set to false to disable submission, if the form is incomplete or would be rejected. */
-  isReady?: boolean;
-  wide?: boolean;
-  /** The state of the request that the form submits. */
-  mutation: Pick<RpcMutation<never, never>, 'isBusy' | 'apiError'>;
-  onRun: () => void;
-  onClose: () => void;
+interface ActionDialogProps<I extends DescMessage, O extends DescMessage>
+  extends Omit<FormDialogProps, 'mutation' | 'onSubmit'> {
+  method: DescMethodUnary<I, O>;
+  /** The request that submitting the form sends. */
+  request: NoInfer<MessageInitShape<I>>;
+  callOptions?: Omit<CallOptions, 'signal'>;
+  /** Receives the response. By default, the dialog closes. */
+  onSuccess?: (response: MessageShape<O>) => void;
 }
 
-/** A modal form with the equivalent CLI command, an optional typed confirmation and the request's error. */
-export function ActionDialog(props: ActionDialogProps) {
-  const {
-    title,
-    verb,
-    children,
-    command,
-    input,
-    confirm,
-    isReady = true,
-    wide = false,
-    mutation: { isBusy, apiError },
-    onRun,
-    onClose,
-  } = props;
-  const [inputText, setInputText] = useState('');
-  const field = useId();
-  const isConfirmed = confirm === undefined || inputText === confirm;
-  const submit = (event: FormEvent) => {
-    event.preventDefault();
-    if (isReady && isConfirmed && !isBusy) onRun();
-  };
-  return (
-    <Dialog title={title} wide={wide} onClose={onClose}>
-      <form className="stack" onSubmit={submit}>
-        {children}
-        {command !== undefined && (
-          <div className="stack tight">
-            <p className="muted">Equivalent CLI command:</p>
-            <CommandLine words={command} input={input} />
-          </div>
-        )}
-        {confirm !== undefined && (
-          <div className="field">
-            <label htmlFor={field}>
-              This cannot be undone. Type <code className="name">{confirm}</code> to confirm.
-            </label>
-            <input
-              id={field}
-              value={inputText}
-              autoComplete="off"
-              spellCheck={false}
-              onChange={(event) => setInputText(event.target.value)}
-            />
-          </div>
-        )}
-        <ErrorAlert apiError={apiError} />
-        <footer className="dialog-foot">
-          <button type="button" onClick={onClose}>
-            Cancel
-          </button>
-          <button
-            type="submit"
-            className={confirm === undefined ? 'primary' : 'danger'}
-            // Ignore the second click of a double click, which could repeat a request that has already
-            // completed.
-            onClick={(event) => event.detail > 1 && event.preventDefault()}
-            disabled={!isReady || !isConfirmed || isBusy}
-          >
-            {isBusy ? 'Working…' : verb}
-          </button>
-        </footer>
-      </form>
-    </Dialog>
-  );
+/** A form dialog that sends one RPC. Use `FormDialog` directly to control the call yourself. */
+export function ActionDialog<I extends DescMessage, O extends DescMessage>(props: ActionDialogProps<I, O>) {
+  const { method, request, callOptions, onSuccess, ...form } = props;
+  const mutation = useRpcMutation(method, callOptions);
+  const submit = () => mutation.run(request, onSuccess ?? form.onClose);
+  return <FormDialog {...form} mutation={mutation} onSubmit={submit} />;
 }

@@ -1,6 +1,5 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useRpcMutation } from '../../api/calls';
 import type { Invoice } from '../../gen/meridian/v1/invoice_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
@@ -17,7 +16,6 @@ export function CreditDialog({
   invoice: Invoice;
   onClose: () => void;
 }) {
-  const credit = useRpcMutation(BILLING.createCreditNote);
   const navigate = useNavigate();
   const [line, setLine] = useState(0);
   const [amount, setAmount] = useState('');
@@ -44,16 +42,13 @@ export function CreditDialog({
       command={isReady ? ['invoice', 'credit', number, ...args] : undefined}
       confirm={number}
       isReady={isReady}
-      mutation={credit}
-      onRun={() =>
-        credit.run(
-          { invoice: number, line, amount, reason },
-          ({ creditNote }) =>
-            void navigate({
-              to: '/billing/invoices/$number',
-              params: { number: creditNote?.number ?? number },
-            }),
-        )
+      method={BILLING.createCreditNote}
+      request={{ invoice: number, line, amount, reason }}
+      onSuccess={({ creditNote }) =>
+        void navigate({
+          to: '/billing/invoices/$number',
+          params: { number: creditNote?.number ?? number },
+        })
       }
       onClose={onClose}
     >

@@ -1,10 +1,10 @@
 import { useState } from 'react';
-import { useRpcMutation } from '../../api/calls';
 import type { SealInvoicesResponse } from '../../gen/meridian/v1/billing_pb';
 import type { Metering } from '../../gen/meridian/v1/terms_pb';
 import { pluralise } from '../../text/format';
 import { ActionDialog } from '../../ui/action-dialog';
 import { Dialog } from '../../ui/dialog';
+import { ResultFooter } from '../../ui/result-footer';
 import { Checkbox, ExclusionList, NameSelect } from '../components';
 import { formatMoney } from '../decimal';
 import { monthsSince } from '../months';
@@ -20,7 +20,6 @@ interface SealDialogProps {
 
 /** Seals drafts into numbered invoices, and reports the organisations that were skipped. */
 export function SealDialog({ metering, initial, onClose }: SealDialogProps) {
-  const seal = useRpcMutation(BILLING.sealInvoices, REPLAY_OPTIONS);
   const rated = useOrganisations()
     .rows.filter(({ rateCard }) => rateCard !== '')
     .map(({ name }) => name);
@@ -43,8 +42,10 @@ export function SealDialog({ metering, initial, onClose }: SealDialogProps) {
         ...(early ? ['--early'] : []),
       ]}
       confirm={month}
-      mutation={seal}
-      onRun={() => seal.run({ month, organisation: organisation ?? '', early }, setDone)}
+      method={BILLING.sealInvoices}
+      callOptions={REPLAY_OPTIONS}
+      request={{ month, organisation: organisation ?? '', early }}
+      onSuccess={setDone}
       onClose={onClose}
     >
       <p>
@@ -90,11 +91,7 @@ function SealResultDialog({
         )}
         {sealedBefore.length > 0 && <p>Already sealed: {sealedBefore.join(', ')}.</p>}
         <ExclusionList lines={leftOut} />
-        <footer className="dialog-foot">
-          <button type="button" onClick={onClose}>
-            Done
-          </button>
-        </footer>
+        <ResultFooter label="Done" isPrimary={false} hasInitialFocus={false} onClick={onClose} />
       </div>
     </Dialog>
   );

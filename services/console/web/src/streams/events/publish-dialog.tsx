@@ -3,8 +3,8 @@ import { useRpcMutation } from '../../api/calls';
 import { EventService, type PublishResponse } from '../../gen/meridian/v1/events_pb';
 import type { Stream } from '../../gen/meridian/v1/streams_pb';
 import { formatBytes, formatCount } from '../../text/format';
-import { ActionDialog } from '../../ui/action-dialog';
 import { Field } from '../../ui/field';
+import { FormDialog } from '../../ui/form-dialog';
 import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
 import { useTenantArgs } from '../tenants';
@@ -41,7 +41,7 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
   const size = sizeOf(event);
   const line = toPublishJson(event);
   return (
-    <ActionDialog
+    <FormDialog
       title={`Publish to ${name?.stream}`}
       verb="Publish"
       command={
@@ -52,7 +52,7 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
       input={line}
       isReady={size <= MAX_EVENT_BYTES && headersError(headers) === undefined}
       mutation={publish}
-      onRun={() =>
+      onSubmit={() =>
         publish.run({ stream: name, streamId: id, events: [event] }, (result) => {
           drafts.delete(id);
           setResponse(result);
@@ -115,7 +115,7 @@ export function PublishDialog({ stream: { name, id }, onClose }: { stream: Strea
       {response !== undefined && !publish.isBusy && publish.apiError === undefined && (
         <Outcome answer={response} />
       )}
-    </ActionDialog>
+    </FormDialog>
   );
 }
 

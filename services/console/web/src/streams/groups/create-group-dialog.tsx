@@ -1,9 +1,10 @@
 import { useState } from 'react';
 import { useRpcMutation } from '../../api/calls';
 import { type Group, GroupService } from '../../gen/meridian/v1/groups_pb';
-import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
+import { FormDialog } from '../../ui/form-dialog';
+import { ResultFooter } from '../../ui/result-footer';
 import { TextField } from '../../ui/text-field';
 import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
@@ -33,16 +34,12 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
     return (
       <Dialog title={`Group ${existing.group} already exists`} onClose={onClose}>
         <p>The group's position was not changed. To change it, reset the group.</p>
-        <footer className="dialog-foot">
-          <button type="button" className="primary" data-first onClick={() => onCreated(existing.group)}>
-            View group
-          </button>
-        </footer>
+        <ResultFooter label="View group" onClick={() => onCreated(existing.group)} />
       </Dialog>
     );
   }
   return (
-    <ActionDialog
+    <FormDialog
       title="Create consumer group"
       verb="Create"
       command={
@@ -52,7 +49,7 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
       }
       isReady={isReady}
       mutation={create}
-      onRun={() => {
+      onSubmit={() => {
         const start = position && startOf(position);
         if (!start) return;
         create.run({ stream: { ...source }, group: name, start, scope: SCOPES[scope] }, (response) => {
@@ -87,6 +84,6 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
         choices={(Object.keys(SCOPES) as Scope[]).map((entry) => [entry, scopeText(SCOPES[entry])])}
         onChange={setScope}
       />
-    </ActionDialog>
+    </FormDialog>
   );
 }

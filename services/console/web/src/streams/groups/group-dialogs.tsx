@@ -4,6 +4,8 @@ import { type Group, GroupService, type ResetGroupResponse } from '../../gen/mer
 import { ActionDialog } from '../../ui/action-dialog';
 import { CommandLine } from '../../ui/command-line';
 import { Dialog } from '../../ui/dialog';
+import { FormDialog } from '../../ui/form-dialog';
+import { ResultFooter } from '../../ui/result-footer';
 import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
 import { useTenantArgs } from '../tenants';
@@ -52,25 +54,21 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
               <CommandLine words={[...undo, ...tenantArgs]} />
             </div>
           )}
-          <footer className="dialog-foot">
-            <button type="button" className="primary" data-first onClick={onClose}>
-              Done
-            </button>
-          </footer>
+          <ResultFooter label="Done" onClick={onClose} />
         </div>
       </Dialog>
     );
   }
   if (plan !== undefined) {
     return (
-      <ActionDialog
+      <FormDialog
         key="sure"
         title={`Reset ${name}?`}
         verb="Reset"
         command={[kind, 'reset', stream, name, '--to', plan.to, ...tenantArgs]}
         isReady={group.members.length === 0}
         mutation={reset}
-        onRun={() => {
+        onSubmit={() => {
           // Use the previewed cursor, so that events published since then do not change the result.
           const { after } = plan.answer;
           const position =
@@ -83,11 +81,11 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
           <p key={text}>{text}</p>
         ))}
         <InUseWarning group={group} />
-      </ActionDialog>
+      </FormDialog>
     );
   }
   return (
-    <ActionDialog
+    <FormDialog
       key="where"
       title={`Reset ${name}`}
       verb="Preview reset"
@@ -96,7 +94,7 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
       }
       isReady={to !== undefined}
       mutation={preview}
-      onRun={() => {
+      onSubmit={() => {
         const position = to && startOf(to);
         if (!position) return;
         preview.run({ ...requested, to: position, dryRun: true }, (response) =>
@@ -108,7 +106,7 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
       <p>Choose a new position for the {kind}. Nothing changes until you confirm the preview.</p>
       <FromField from={from} presets={GROUP_START_PRESETS} onChange={setFrom} />
       <InUseWarning group={group} />
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
@@ -118,7 +116,6 @@ export function DeleteGroupDialog({
   onDeleted,
   onClose,
 }: GroupDialogProps & { onDeleted: () => void }) {
-  const remove = useRpcMutation(GroupService.method.deleteGroup);
   const tenantArgs = useTenantArgs(source.tenant);
   const name = group.group;
   const kind = kindOf(group);
@@ -129,8 +126,9 @@ export function DeleteGroupDialog({
       command={[kind, 'delete', source.stream, name, ...tenantArgs]}
       confirm={name}
       isReady={group.members.length === 0}
-      mutation={remove}
-      onRun={() => remove.run({ stream: { ...source }, group: name }, onDeleted)}
+      method={GroupService.method.deleteGroup}
+      request={{ stream: { ...source }, group: name }}
+      onSuccess={onDeleted}
       onClose={onClose}
     >
       {kind === 'queue' ? (

@@ -4,6 +4,8 @@ import { QueueService, type QueueSettings, type RedriveResponse } from '../../ge
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
+import { FormDialog } from '../../ui/form-dialog';
+import { ResultFooter } from '../../ui/result-footer';
 import { TextField } from '../../ui/text-field';
 import type { StreamRef } from '../events/subscription';
 import { nameError } from '../settings';
@@ -35,7 +37,6 @@ interface CreateQueueDialogProps {
 }
 
 export function CreateQueueDialog({ source, taken, onCreated, onClose }: CreateQueueDialogProps) {
-  const put = useRpcMutation(QueueService.method.putQueue);
   const [name, setName] = useState('');
   const [from, setFrom] = useState<'start' | 'end'>('start');
   const [form, setForm] = useState(DEFAULT_QUEUE_FORM);
@@ -63,13 +64,14 @@ export function CreateQueueDialog({ source, taken, onCreated, onClose }: CreateQ
           : undefined
       }
       isReady={isReady}
-      mutation={put}
-      onRun={() =>
-        put.run(
-          { stream: { ...source }, group: name, settings: settingsOf(form), startLatest: from === 'end' },
-          () => onCreated(name),
-        )
-      }
+      method={QueueService.method.putQueue}
+      request={{
+        stream: { ...source },
+        group: name,
+        settings: settingsOf(form),
+        startLatest: from === 'end',
+      }}
+      onSuccess={() => onCreated(name)}
       onClose={onClose}
     >
       <p>
@@ -116,26 +118,25 @@ export function QueueSettingsDialog({
   const args = settingsArgs(before, form);
   const isReady = args.length > 0 && Object.keys(formErrors(form)).length === 0;
   return (
-    <ActionDialog
+    <FormDialog
       title={`Settings for ${name}`}
       verb="Save"
       command={isReady ? ['queue', 'update', source.stream, name, ...args, ...tenantArgs] : undefined}
       isReady={isReady}
       mutation={put}
-      onRun={() => {
+      onSubmit={() => {
         const desired = mergedForm(before, form, formOf(settings, defaultDeadLetterStream));
         put.run({ stream: { ...source }, group: name, settings: settingsOf(desired) }, onClose);
       }}
       onClose={onClose}
     >
       <QueueFields form={form} defaultDeadLetterStream={defaultDeadLetterStream} onChange={setForm} />
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
 /** Returns dead letters to the queue for another attempt. */
 export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
-  const redrive = useRpcMutation(QueueService.method.redrive);
   const [max, setMax] = useState('');
   const [done, setDone] = useState<RedriveResponse>();
   const tenantArgs = useTenantArgs(source.tenant);
@@ -146,11 +147,7 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
         {describeRedrive(done).map((text) => (
           <p key={text}>{text}</p>
         ))}
-        <footer className="dialog-foot">
-          <button type="button" className="primary" data-first onClick={onClose}>
-            Done
-          </button>
-        </footer>
+        <ResultFooter label="Done" onClick={onClose} />
       </Dialog>
     );
   }
@@ -167,8 +164,9 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
         ...tenantArgs,
       ]}
       isReady={error === undefined}
-      mutation={redrive}
-      onRun={() => redrive.run({ stream: { ...source }, group: name, maxEvents: Number(max) }, setDone)}
+      method={QueueService.method.redrive}
+      request={{ stream: { ...source }, group: name, maxEvents: Number(max) }}
+      onSuccess={setDone}
       onClose={onClose}
     >
       <p>

@@ -3,10 +3,11 @@ import { useRpcMutation } from '../../api/calls';
 import { type Stream, StreamService } from '../../gen/meridian/v1/streams_pb';
 import { formatCount } from '../../text/format';
 import { formatLocalTime, formatUtc } from '../../text/timestamps';
-import { ActionDialog } from '../../ui/action-dialog';
 import { type Column, DataTable } from '../../ui/data-table';
 import { Dialog } from '../../ui/dialog';
 import { ErrorAlert } from '../../ui/error-alert';
+import { FormDialog } from '../../ui/form-dialog';
+import { ResultFooter } from '../../ui/result-footer';
 import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
 import type { StreamRef } from '../events/subscription';
@@ -34,11 +35,7 @@ export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: 
       <Dialog title={`Stream ${source.stream} trimmed`} onClose={onClose}>
         <div className="stack">
           <p>Each region deletes the events after it applies the trim, usually within seconds.</p>
-          <footer className="dialog-foot">
-            <button type="button" className="primary" data-first onClick={onClose}>
-              Done
-            </button>
-          </footer>
+          <ResultFooter label="Done" onClick={onClose} />
         </div>
       </Dialog>
     );
@@ -58,13 +55,13 @@ export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: 
   const before = parseTrimPoint(text, Date.now());
   const isInvalid = typeof before === 'string';
   return (
-    <ActionDialog
+    <FormDialog
       title={`Trim ${source.stream}`}
       verb="Preview trim"
       command={isInvalid ? undefined : [...trimArgs(source.stream, before), '--dry-run', ...tenantArgs]}
       isReady={!isInvalid}
       mutation={IDLE_MUTATION}
-      onRun={() => !isInvalid && setSelected(before)}
+      onSubmit={() => !isInvalid && setSelected(before)}
       onClose={onClose}
     >
       <p>
@@ -79,7 +76,7 @@ export function TrimDialog({ stream: now, onClose }: { stream: Stream; onClose: 
         value={text}
         onChange={setText}
       />
-    </ActionDialog>
+    </FormDialog>
   );
 }
 
@@ -104,14 +101,14 @@ function TrimConfirmDialog({ source, id, before, onBack, onDone, onClose }: Trim
   const at = isKnown ? trimCursor(id, before, losses) : undefined;
   const cursor = typeof at === 'string' ? undefined : at;
   return (
-    <ActionDialog
+    <FormDialog
       title={`Trim ${source.stream}?`}
       verb="Trim permanently"
       command={[...trimArgs(source.stream, before), ...tenantArgs]}
       confirm={source.stream}
       isReady={cursor !== undefined}
       mutation={trim}
-      onRun={() => cursor !== undefined && trim.run({ stream: source, before: cursor }, onDone)}
+      onSubmit={() => cursor !== undefined && trim.run({ stream: source, before: cursor }, onDone)}
       onClose={onClose}
     >
       <p>
@@ -142,7 +139,7 @@ function TrimConfirmDialog({ source, id, before, onBack, onDone, onClose }: Trim
           Refresh preview
         </button>
       </div>
-    </ActionDialog>
+    </FormDialog>
   );
 }
 

@@ -65,11 +65,11 @@ class RemoteMirror implements Mirror {
 
   digests(
     ranges: readonly Range[],
-    received: (read: ReadTotals) => void,
+    onProgress: (read: ReadTotals) => void,
   ): Promise<readonly (Digest | ReadError)[]> {
     return this.semaphore.take(async () => {
       const collector = new DigestCollector(ranges.length);
-      const lastError = await this.#fetchMissing(collector, ranges, received);
+      const lastError = await this.#fetchMissing(collector, ranges, onProgress);
       return collector.digests.map((digest) => digest ?? lastError);
     });
   }
@@ -80,7 +80,7 @@ class RemoteMirror implements Mirror {
   async #fetchMissing(
     collector: DigestCollector,
     ranges: readonly Range[],
-    received: (read: ReadTotals) => void,
+    onProgress: (read: ReadTotals) => void,
   ): Promise<ReadError> {
     let lastError = new ReadError('unreachable', 'the response was interrupted');
     for (let at = 0; !this.signal.aborted; at += 1) {
@@ -92,7 +92,7 @@ class RemoteMirror implements Mirror {
           node,
           requested.flatMap((range) => ranges[range] ?? []),
         )) {
-          received(response);
+          onProgress(response);
           lastError = collector.take(requested, response) ?? lastError;
         }
       } catch (error) {

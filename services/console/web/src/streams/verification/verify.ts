@@ -47,7 +47,7 @@ export interface Mirror {
   /** Returns one result per range, in order. `onProgress` receives the totals read so far. */
   digests(
     ranges: readonly Range[],
-    received: (read: ReadTotals) => void,
+    onProgress: (read: ReadTotals) => void,
   ): Promise<readonly (Digest | ReadError)[]>;
 }
 
@@ -83,13 +83,13 @@ const LANE_CONCURRENCY = 4;
 export async function verify(
   stream: string,
   copies: readonly Mirror[],
-  received: (progress: Progress) => void = () => {},
+  onProgress: (progress: Progress) => void = () => {},
 ): Promise<Report> {
   const responses = await Promise.all(copies.map((copy) => copy.lanes()));
   const whole = collectLanes(responses);
   await refreshLaggingEnds(copies, whole);
   const laneExtents = [...whole, ...whole.flatMap(earlierParts)];
-  const read = await readAll(copies, laneExtents, received);
+  const read = await readAll(copies, laneExtents, onProgress);
   for (let pass = 0; pass < MAX_TRIM_RETRIES; pass += 1) {
     if (!(await rereadTrimmedLanes(copies, laneExtents, read))) break;
   }
@@ -260,7 +260,7 @@ function compare(a: bigint, b: bigint): number {
 async function readAll(
   copies: readonly Mirror[],
   laneExtents: readonly LaneExtents[],
-  received: (progress: Progress) => void,
+  onProgress: (progress: Progress) => void,
 ): Promise<DigestResult[][]> {
   // Skip regions that could not be queried.
   const lanesToRead = copies.map((_, region) =>
@@ -275,7 +275,7 @@ async function readAll(
     read[region] = amount;
     const sum = (part: (amount: ReadTotals) => bigint) =>
       read.map(part).reduce((all, entry) => all + entry, 0n);
-    received({ events: sum(({ events }) => events), bytes: sum(({ bytes }) => bytes), of });
+    onProgress({ events: sum(({ events }) => events), bytes: sum(({ bytes }) => bytes), of });
   };
   const readouts = await Promise.all(
     copies.map(async (copy, region) => {

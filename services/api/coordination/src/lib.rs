@@ -11,6 +11,7 @@ pub mod colocation;
 pub mod departed;
 pub mod export;
 pub mod group;
+pub mod kafka;
 pub mod queue;
 pub mod queue_settings;
 pub mod stored;

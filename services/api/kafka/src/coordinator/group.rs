@@ -8,17 +8,18 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::MEMBER_BYTES;
+use meridian_coordination::kafka::assignors::TopicPartition;
+use meridian_coordination::kafka::claims::{Claim, Claims, are_connected};
+use meridian_coordination::kafka::classic::{Answer, Ask, Classic, Join, Who};
+use meridian_coordination::kafka::modern::{Beat, Modern, Told};
 use meridian_types::{Clock as _, StreamId, StreamName, SystemClock};
 use meridian_wire::Reason;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::assignors::TopicPartition;
-use super::claims::{Claim, Claims, are_connected};
-use super::classic::{Answer, Ask, Classic, Join, Who};
-use super::modern::{Beat, Modern, Told};
 use super::seat::{Life, Place, Seat};
-use super::{BYTES, GroupName, MEMBER_BYTES};
+use super::{BYTES, GroupName};
 use crate::bus::Caller;
 use crate::refusals;
 

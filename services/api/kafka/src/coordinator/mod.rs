@@ -4,11 +4,7 @@
 //! Flows in: what members ask. Flows out: answers, and signs of life to the bus on behalf of all members. Must never ask the bus for anything on
 //! behalf of somebody who is not here.
 
-pub(crate) mod assignors;
-pub(crate) mod claims;
-pub(crate) mod classic;
 pub(crate) mod group;
-pub(crate) mod modern;
 pub(crate) mod patterns;
 pub(crate) mod seat;
 pub(crate) mod share;
@@ -19,21 +15,17 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::claims::{Claim, Claims};
 use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
 use crate::bus::Caller;
 use crate::{group_ids, refusals};
-use claims::{Claim, Claims};
 use group::{Group, Members};
 use patterns::Patterns;
 use share::Shares;
 use share::room::Room;
 
-/// The most members that a group has.
-const MEMBERS: usize = 1000;
-/// What a member takes besides what it says of itself.
-const MEMBER_BYTES: usize = 1 << 10;
 /// What all groups of a node may take. Beyond that nobody new joins.
 const BYTES: usize = 64 << 20;
 /// Share groups, whose events count too, get no more beyond this: they leave the rest to others.
@@ -66,7 +58,7 @@ impl GroupName {
 
 /// See the module.
 pub(crate) struct Groups<C: Caller> {
-    /// The groups under each id, oldest first. There are several if unrelated teams use it: see [`claims`].
+    /// The groups under each id, oldest first. There are several if unrelated teams use it: see [`Claims`].
     by_name: Mutex<HashMap<GroupName, Vec<Arc<Group<C>>>>>,
     /// What they take, by their own word.
     taken: Arc<AtomicUsize>,

@@ -7,10 +7,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_coordination::kafka::modern::Matched;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::modern::Matched;
 use crate::bus::{Caller, Names, Sight};
 use crate::topic::names;
 use crate::topic::pattern::{BadPattern, Pattern};

@@ -12,6 +12,8 @@ use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, TopicName};
+use meridian_coordination::kafka::assignors::TopicPartition;
+use meridian_coordination::kafka::classic::Who;
 use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -19,8 +21,6 @@ use super::bus_groups::{at_once, stream_ref};
 use super::kept;
 use super::notes::{self, Committed};
 use crate::coordinator::GroupName;
-use crate::coordinator::assignors::TopicPartition;
-use crate::coordinator::classic::Who;
 use crate::coordinator::group::Group;
 use crate::coordinator::seat::{Place, Seat};
 use crate::session::Session;

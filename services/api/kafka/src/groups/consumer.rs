@@ -14,15 +14,15 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, TopicName,
 };
+use meridian_coordination::kafka::assignors::{Assignor, TopicPartition};
+use meridian_coordination::kafka::classic::Who;
+use meridian_coordination::kafka::modern::{AWAY, Beat, Matched, Member, Told};
 use uuid::Uuid;
 
 use super::{by_topic, kept, rights, text};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::assignors::{Assignor, TopicPartition};
-use crate::coordinator::classic::Who;
 use crate::coordinator::group::Members;
-use crate::coordinator::modern::{AWAY, Beat, Matched, Member, Told};
 use crate::session::Session;
 use crate::topic::pattern::BadPattern;
 use crate::topic::{find, names};

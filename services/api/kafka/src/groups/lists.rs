@@ -15,6 +15,7 @@ use kafka_protocol::messages::{
     ListGroupsResponse, TopicName,
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
+use meridian_coordination::kafka::modern::Modern;
 use meridian_wire::v1;
 
 use super::bus_groups::{both, get, list, stream_of};
@@ -22,7 +23,6 @@ use super::share::has_members;
 use super::{CONSUMER, by_topic, rights, text};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
-use crate::coordinator::modern::Modern;
 use crate::coordinator::seat::INSTANCE;
 use crate::session::Session;
 use crate::topic::{find, names};

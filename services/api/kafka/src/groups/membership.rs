@@ -12,13 +12,13 @@ use kafka_protocol::messages::{
     LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use meridian_coordination::kafka::claims::Claim;
+use meridian_coordination::kafka::classic::{Answer, Ask, Join, Profile, Protocol, Who};
 use uuid::Uuid;
 
 use super::{CONSUMER, code, kept, rights, text};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::claims::Claim;
-use crate::coordinator::classic::{Answer, Ask, Join, Profile, Protocol, Who};
 use crate::coordinator::group::Members;
 use crate::messages;
 use crate::session::Session;

@@ -35,9 +35,8 @@ use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
+use meridian_coordination::kafka::assignors::TopicPartition;
 use uuid::Uuid;
-
-use crate::coordinator::assignors::TopicPartition;
 
 /// What groups are for whose members read topics.
 const CONSUMER: &str = "consumer";

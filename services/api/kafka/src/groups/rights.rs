@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::claims::Claim;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 
 use super::bus_groups::{at_once, get, stream_ref};
 use super::kept;
 use crate::coordinator::GroupName;
-use crate::coordinator::claims::Claim;
 use crate::coordinator::group::{Group, Guest};
 use crate::session::Session;
 use crate::topic::names;

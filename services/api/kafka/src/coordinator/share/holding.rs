@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::assignors::TopicPartition;
 
 use super::room::{Room, Taken};
-use crate::coordinator::assignors::TopicPartition;
 
 /// The most partitions of a session, and the most events that it has at a time.
 const PARTITIONS: usize = 5_000;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::{MEMBER_BYTES, MEMBERS};
 use uuid::Uuid;
 
 use super::room::{Room, Taken};
-use crate::coordinator::{GroupName, MEMBER_BYTES, MEMBERS};
+use crate::coordinator::GroupName;
 
 /// Who is not heard for so long is gone, as in Kafka.
 const SILENT: Duration = Duration::from_secs(45);

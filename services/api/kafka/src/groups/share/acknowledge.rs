@@ -11,13 +11,13 @@ use kafka_protocol::messages::share_acknowledge_response::{
 };
 use kafka_protocol::messages::{GroupId, ShareAcknowledgeRequest, ShareAcknowledgeResponse};
 use kafka_protocol::protocol::StrBytes;
+use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_wire::v1;
 use meridian_wire::v1::settlement::Outcome;
 
 use super::{Refused, told};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::assignors::TopicPartition;
 use crate::coordinator::share::holding::{Said, Verdict};
 use crate::coordinator::share::sharing::{Sharer, Sharing, settle};
 use crate::groups::{kept, per_topic};

@@ -10,6 +10,7 @@ use kafka_protocol::messages::share_fetch_response::{
     LeaderIdAndEpoch, PartitionData, ShareFetchableTopicResponse,
 };
 use kafka_protocol::messages::{ShareFetchRequest, ShareFetchResponse};
+use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_types::{Lane, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep_until};
@@ -17,7 +18,6 @@ use tokio::time::{Instant, sleep_until};
 use super::acknowledge::{Acknowledgements, CLOSES, OPENS, acknowledge, close, resume, said_of, sharer};
 use super::records::{Record, batches};
 use super::{Refused, told};
-use crate::coordinator::assignors::TopicPartition;
 use crate::coordinator::share::holding::{Lease, Said};
 use crate::coordinator::share::sharing::{EVENTS, Sharing, give_back};
 use crate::groups::bus_groups::stream_ref;

@@ -10,7 +10,7 @@ use meridian_types::StreamId;
 
 /// Something that a member has in common with the rest of its group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Claim {
+pub enum Claim {
     /// The authenticated principal. Empty without authentication, where an id is always one group.
     Principal(String),
     /// A stream that it subscribes to and may consume.
@@ -20,10 +20,10 @@ pub(crate) enum Claim {
 }
 
 /// All claims of one member.
-pub(crate) type Claims = BTreeSet<Claim>;
+pub type Claims = BTreeSet<Claim>;
 
 /// Whether common claims connect all these members, directly or through others.
-pub(super) fn are_connected<'a>(members: impl Iterator<Item = &'a Claims>) -> bool {
+pub fn are_connected<'a>(members: impl Iterator<Item = &'a Claims>) -> bool {
     let mut rest: BTreeSet<&Claims> = members.collect();
     let mut reached = rest.pop_first().cloned().unwrap_or_default();
     while let Some(next) = rest.iter().copied().find(|claims| !claims.is_disjoint(&reached)) {

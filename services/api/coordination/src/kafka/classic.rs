@@ -22,7 +22,7 @@ const EXPECTED: Duration = Duration::from_secs(1);
 
 /// Who asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Who {
+pub struct Who {
     /// The id that it was given. Empty: none yet.
     pub member: Arc<str>,
     /// The name that it has whenever it is started, if it has one.
@@ -31,14 +31,14 @@ pub(crate) struct Who {
 
 /// A way to share the work that a member knows, and what it tells the leader for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Protocol {
+pub struct Protocol {
     pub name: Arc<str>,
     pub metadata: Bytes,
 }
 
 /// What a member says of itself.
 #[derive(Clone, Debug)]
-pub(crate) struct Profile {
+pub struct Profile {
     /// What its client calls itself, and where that is.
     pub client: Arc<str>,
     pub host: Arc<str>,
@@ -52,7 +52,7 @@ pub(crate) struct Profile {
 
 /// A member comes, or comes again.
 #[derive(Clone, Debug)]
-pub(crate) struct Join {
+pub struct Join {
     pub who: Who,
     /// Its id from now on, where it has none.
     pub new_id: Arc<str>,
@@ -67,7 +67,7 @@ pub(crate) struct Join {
 
 /// What members ask for.
 #[derive(Clone, Debug)]
-pub(crate) enum Ask {
+pub enum Ask {
     Join(Join),
     /// Its share. The leader says with it who gets what.
     Share {
@@ -87,7 +87,7 @@ pub(crate) enum Ask {
 
 /// A generation, as one of its members hears of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Joined {
+pub struct Joined {
     pub generation: i32,
     pub protocol_type: Arc<str>,
     pub protocol: Arc<str>,
@@ -102,7 +102,7 @@ pub(crate) struct Joined {
 
 /// What is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub enum Answer {
     Joined(Joined),
     /// It is to join by this id.
     Named(Arc<str>),
@@ -134,7 +134,7 @@ enum Phase {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Member<W> {
+pub struct Member<W> {
     pub instance: Option<Arc<str>>,
     pub profile: Profile,
     pub share: Bytes,
@@ -174,7 +174,7 @@ struct Expected {
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub(crate) struct Classic<W> {
+pub struct Classic<W> {
     phase: Phase,
     generation: i32,
     protocol_type: Arc<str>,

@@ -26,15 +26,15 @@ const STEADY: Duration = Duration::from_secs(5);
 /// Heartbeat interval of a member that waits for its first partition, and so has no other request in flight.
 const SOON: Duration = Duration::from_secs(1);
 /// The epoch of a member with an instance id that comes back soon. It says so itself.
-pub(crate) const AWAY: i32 = -2;
+pub const AWAY: i32 = -2;
 /// The highest epoch, which 1 follows. librdkafka reads a member's id up to the next zero byte, and that must be the first one of the epoch.
 const LAST: i32 = 0xff_ffff;
 
 /// A pattern by which a member reads, and what it has matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Matched {
+pub struct Matched {
     pub pattern: Arc<str>,
-    /// When that was looked up: see [`Sight`](crate::Sight).
+    /// The catalog revision at which `names` was looked up.
     pub revision: u64,
     pub names: Arc<[Arc<str>]>,
 }
@@ -49,7 +49,7 @@ impl Matched {
 
 /// A member's sign of life. What is none is as it was.
 #[derive(Clone, Debug)]
-pub(crate) struct Beat {
+pub struct Beat {
     pub member: Arc<str>,
     /// As the last answer said. 0: it comes, and has nothing.
     pub epoch: i32,
@@ -73,7 +73,7 @@ pub(crate) struct Beat {
 
 /// What a member hears.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
+pub struct Told {
     pub epoch: i32,
     /// Its whole assignment. `None` once the member has acknowledged it.
     pub has: Option<BTreeSet<TopicPartition>>,
@@ -82,7 +82,7 @@ pub(crate) struct Told {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Member {
+pub struct Member {
     pub instance: Option<Arc<str>>,
     pub rack: Option<Arc<str>>,
     pub client: Arc<str>,
@@ -142,7 +142,7 @@ fn following(epoch: i32) -> i32 {
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub(crate) struct Modern {
+pub struct Modern {
     /// Rises with each change of who is to have what.
     epoch: i32,
     assignor: Assignor,

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 /// A partition of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TopicPartition {
+pub struct TopicPartition {
     pub topic: Uuid,
     pub partition: i32,
 }
@@ -25,7 +25,7 @@ pub(super) struct Reader<'a> {
 
 /// Ways to do it, by Kafka's names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Assignor {
+pub enum Assignor {
     /// All have as many, and as few as possible change hands.
     #[default]
     Uniform,

@@ -1,0 +1,11 @@
+//! The state machines of Kafka's two consumer group protocols.
+
+pub mod assignors;
+pub mod claims;
+pub mod classic;
+pub mod modern;
+
+/// Maximum number of members in a group.
+pub const MEMBERS: usize = 1000;
+/// Estimated memory of a member, without its metadata and assignment.
+pub const MEMBER_BYTES: usize = 1 << 10;

@@ -115,7 +115,13 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "meridian-kafka",
-        may_import: &["meridian-types", "meridian-access", "meridian-batch", "meridian-wire"],
+        may_import: &[
+            "meridian-types",
+            "meridian-access",
+            "meridian-batch",
+            "meridian-wire",
+            "meridian-coordination",
+        ],
         never: &["rocksdb", "openraft", "axum", "tonic"],
     },
     Rule {

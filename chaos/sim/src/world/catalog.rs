@@ -8,7 +8,7 @@ use meridian_metadata::catalog::{
 use meridian_types::{NodeId, RegionId, RegionName, ShardId, Timestamp};
 use uuid::Uuid;
 
-use super::{At, Event, World};
+use super::{At, Event, World, restore};
 use crate::check::Law;
 use crate::node::{CLUSTER, disk_uuid};
 
@@ -100,7 +100,7 @@ impl World {
         let (home, region) = (node.home, node.region);
         if self.written_as(id) != Some(home) {
             self.met.met("process: begins anew, for its region is restored");
-            return self.begin_anew(id);
+            return restore::begin_anew(self, id);
         }
         let wanted = self.wanted(id);
         let Some(at) = self.here(id) else { return };

@@ -14,7 +14,7 @@ use meridian_types::{
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 
-use super::{At, Event, World};
+use super::{At, Event, World, keeping, observe};
 use crate::check::{Law, committed_leaves, incarnations};
 use crate::host::Waiting;
 use crate::swarm::Swarm;
@@ -104,7 +104,7 @@ impl World {
             0..=11 => self.produce(),
             12..=16 => self.consume(),
             17 | 18 => self.read(),
-            19 | 20 => self.keep(),
+            19 | 20 => keeping::keep(self),
             _ if self.chance(30) => self.renew(),
             _ => self.haunt(),
         };
@@ -443,7 +443,7 @@ impl World {
         let host = self.process(at).and_then(|process| process.hosts.get(&shard));
         if let Some(host) = host.filter(|host| mutant::is(Mutant::StaleRead) && host.replica.is_ready()) {
             let committed = host.replica.marks().committed;
-            self.readable(at, shard, request, committed);
+            observe::readable(self, at, shard, request, committed);
             return Some(());
         }
         self.step(at.node, shard, Input::Read { request });

@@ -8,7 +8,7 @@ use meridian_storage::{PowerLoss, VolumeError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
-use super::{At, Event, World, names};
+use super::{At, Event, World, keeping, names, restore};
 use crate::check::stored::{self, StoredLog};
 use crate::check::{Law, doubt};
 use crate::node::SinkLink;
@@ -167,13 +167,13 @@ impl World {
         self.judge(Law::StoredLast, verdict);
         self.judge(Law::InDoubt, doubted);
         for (shard, applied) in kept {
-            self.keeps(shard, applied);
+            restore::keeps(self, shard, applied);
         }
         let at = At { node: id, life };
         let shards: Vec<ShardId> =
             self.process(at).map(|p| p.hosts.keys().copied().collect()).unwrap_or_default();
         for shard in shards {
-            self.look_at_rows(at, shard);
+            keeping::look_at_rows(self, at, shard);
             let process = self.process(at);
             let was_applied = process.and_then(|process| Some(process.hosts.get(&shard)?.was_applied));
             self.step(id, shard, Input::WasApplied(was_applied.unwrap_or_default()));

@@ -5,7 +5,7 @@ use meridian_storage::{Entry, WriteError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
-use super::{At, Event, World};
+use super::{At, Event, World, dropping};
 use crate::check::{Law, doubt, stored};
 use crate::queue::Synced;
 
@@ -104,7 +104,7 @@ impl World {
     /// What a shard's submission came to, as `task.rs::on_synced`.
     pub(super) fn synced(&mut self, at: At, shard: ShardId, synced: Synced) {
         if let Synced::Settled(places) = synced {
-            return self.stored_again(at, shard, &places);
+            return dropping::stored_again(self, at, shard, &places);
         }
         let Some(process) = self.process(at) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };

@@ -8,7 +8,7 @@ use rand::RngExt as _;
 
 use super::catalog::node_row;
 use super::placement::join;
-use super::{Event, World};
+use super::{Event, World, damage, restore};
 use crate::node::Node;
 use crate::swarm::Weights;
 
@@ -141,8 +141,8 @@ impl World {
                 }
             }
             Kind::DiskFull => self.fill_disk(one),
-            Kind::Flip => return self.flip_bits(region),
-            Kind::LoseDisks => return self.doom(region),
+            Kind::Flip => return damage::flip_bits(self, region),
+            Kind::LoseDisks => return restore::doom(self, region),
             Kind::CutOneWay | Kind::Isolate | Kind::Split | Kind::Wan | Kind::WanLong | Kind::Reset => {
                 return self.inject_cut(kind, region, one, &ours, &up);
             }
@@ -324,7 +324,7 @@ impl World {
             return false;
         }
         let group = self.current[region];
-        let id = self.next_node(region, &[]);
+        let id = restore::next_node(self, region, &[]);
         self.decide(meridian_metadata::catalog::Change::RegisterNode(node_row(id, region)));
         let catalog = (self.catalog.state.clone(), self.catalog.log.len());
         let node = Node::new(id, region, self.seed, catalog);

@@ -14,43 +14,41 @@ const KEYS: u8 = 6;
 /// In a frame, at most.
 const ROWS: u64 = 3;
 
-impl World {
-    /// Whoever leads a shard has its log keep rows.
-    pub(super) fn keep(&mut self) -> Option<()> {
-        let (at, shard) = self.some_leader()?;
-        let number = self.number();
-        let count = self.some(ROWS);
-        let mut rows = Vec::new();
-        for _ in 0..count {
-            let key = vec![self.rng.random_range(0..KEYS)].into();
-            // That one is gone is a row too.
-            let value = if self.chance(20) { Bytes::new() } else { number.to_string().into() };
-            rows.push(KeptRow { key, value });
-        }
-        let process = self.process(at)?;
-        process.next_request += 1;
-        let request = RequestId(process.next_request);
-        self.met.met("operation: keep rows");
-        let keep = Keep { request, tenant: TenantId(0), payload: KeptRow::payload(&rows) };
-        self.step(at.node, shard, Input::Keep(keep));
-        Some(())
+/// Whoever leads a shard has its log keep rows.
+pub(super) fn keep(world: &mut World) -> Option<()> {
+    let (at, shard) = world.some_leader()?;
+    let number = world.number();
+    let count = world.some(ROWS);
+    let mut rows = Vec::new();
+    for _ in 0..count {
+        let key = vec![world.rng.random_range(0..KEYS)].into();
+        // That one is gone is a row too.
+        let value = if world.chance(20) { Bytes::new() } else { number.to_string().into() };
+        rows.push(KeptRow { key, value });
     }
+    let process = world.process(at)?;
+    process.next_request += 1;
+    let request = RequestId(process.next_request);
+    world.met.met("operation: keep rows");
+    let keep = Keep { request, tenant: TenantId(0), payload: KeptRow::payload(&rows) };
+    world.step(at.node, shard, Input::Keep(keep));
+    Some(())
+}
 
-    /// Holds the rows that a node has of a shard against what its log said up to there.
-    pub(super) fn look_at_rows(&mut self, at: At, shard: ShardId) {
-        let Some(process) = self.process(at) else { return };
-        let has_dropped = process.hosts.get(&shard).is_some_and(|host| host.has_dropped);
-        let index = process.index.clone();
-        let read = index.applied(shard).and_then(|mark| {
-            let applied = mark.map_or(Seq::ZERO, |mark| mark.seq);
-            Ok((applied, index.kept(shard, &[], None, usize::MAX)?))
-        });
-        let (applied, rows) = match read {
-            Ok(read) => read,
-            Err(error) => return self.judge(Law::OwnChecks, Err(error.to_string())),
-        };
-        let who = format!("node {}", at.node);
-        let verdict = self.laws.rows.has(&who, (shard, applied), &rows, has_dropped);
-        self.judge(Law::KeptRows, verdict);
-    }
+/// Holds the rows that a node has of a shard against what its log said up to there.
+pub(super) fn look_at_rows(world: &mut World, at: At, shard: ShardId) {
+    let Some(process) = world.process(at) else { return };
+    let has_dropped = process.hosts.get(&shard).is_some_and(|host| host.has_dropped);
+    let index = process.index.clone();
+    let read = index.applied(shard).and_then(|mark| {
+        let applied = mark.map_or(Seq::ZERO, |mark| mark.seq);
+        Ok((applied, index.kept(shard, &[], None, usize::MAX)?))
+    });
+    let (applied, rows) = match read {
+        Ok(read) => read,
+        Err(error) => return world.judge(Law::OwnChecks, Err(error.to_string())),
+    };
+    let who = format!("node {}", at.node);
+    let verdict = world.laws.rows.has(&who, (shard, applied), &rows, has_dropped);
+    world.judge(Law::KeptRows, verdict);
 }

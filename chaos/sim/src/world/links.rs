@@ -13,7 +13,7 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Origin, ShardId};
 
 use super::catalog::region_id;
-use super::{At, Event, Reply, World, names};
+use super::{At, Event, Reply, World, names, skipping};
 use crate::check::Law;
 use crate::node::Session;
 
@@ -151,7 +151,8 @@ impl World {
                         .line(self.now, format_args!("the link of {} appends {run:?} of {shard}", at.node));
                     let missed = usize::from(mutant::is(Mutant::ResumeTooFar));
                     let frames: Vec<Frame> = frames.into_iter().skip(missed).collect();
-                    let Some(frames) = self.wait_behind(at, shard, epoch, Sender::Link, frames) else {
+                    let Some(frames) = skipping::wait_behind(self, at, shard, epoch, Sender::Link, frames)
+                    else {
                         continue;
                     };
                     for frame in frames {

@@ -7,7 +7,7 @@ use meridian_storage::Promise;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LeaderEpoch, NodeId, ShardId};
 
-use super::{At, Event, Packet, World};
+use super::{At, Event, Packet, World, damage, skipping};
 use crate::network::pair;
 
 impl World {
@@ -62,7 +62,7 @@ impl World {
                     let host = process.ensure(me, shard, home);
                     host.fences.push((epoch, from));
                     if host.replica.awaits_begun() {
-                        self.ask_placement(to, shard);
+                        damage::ask_placement(self, to, shard);
                     }
                     if !self.heeds_no_fence(to, shard, epoch) {
                         self.step(me, shard, Input::Fence { epoch });
@@ -133,7 +133,9 @@ impl World {
         let message = match message {
             Message::Frames { epoch, frames, committed } => {
                 let sender = Sender::Leader(from, committed);
-                let Some(frames) = self.wait_behind(to, shard, epoch, sender, frames) else { return };
+                let Some(frames) = skipping::wait_behind(self, to, shard, epoch, sender, frames) else {
+                    return;
+                };
                 Message::Frames { epoch, frames, committed }
             }
             message => message,

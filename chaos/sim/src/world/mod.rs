@@ -159,10 +159,10 @@ impl World {
         while !self.is_over() && (self.now < self.swarm.chaos || thin(self)) {
             self.next();
         }
-        self.heal();
+        healing::heal(self);
         let deadline = self.now + HEALING;
         while !self.is_over() {
-            let missing = self.missing();
+            let missing = healing::missing(self);
             if missing.is_empty() {
                 break;
             }
@@ -176,10 +176,10 @@ impl World {
             }
         }
         if !self.is_over() {
-            self.last_checks();
+            healing::last_checks(self);
         }
         if !self.is_over() {
-            self.release_a_truncation();
+            truncation::release_a_truncation(self);
         }
     }
 
@@ -291,17 +291,17 @@ impl World {
             Event::RoundEnds(at) => self.round_ends(at),
             Event::Synced(at, shard, synced) => self.synced(at, shard, synced),
             Event::FlushIndex(at) => self.flush_index(at),
-            Event::Drop(at) => self.drop_events(at),
-            Event::Settle(at) => self.settle(at),
-            Event::Release(at) => self.release(at),
-            Event::Remove(at, files) => self.remove_files(at, &files),
-            Event::GoOnBehind(at, shard) => self.go_on_behind(at, shard),
+            Event::Drop(at) => dropping::drop_events(self, at),
+            Event::Settle(at) => dropping::settle(self, at),
+            Event::Release(at) => dropping::release(self, at),
+            Event::Remove(at, files) => dropping::remove_files(self, at, &files),
+            Event::GoOnBehind(at, shard) => skipping::go_on_behind(self, at, shard),
             Event::Start(id) => self.start(id),
             Event::Packet { from, to, connection, packet } => self.arrives(from, to, connection, *packet),
             Event::Connected { node, peer, connection } => self.connected(node, peer, connection),
             Event::Pump { at, shard, to } => self.pump(at, shard, to),
             Event::Heartbeat(at) => self.heartbeat(at),
-            Event::ConfirmEnds(at, shard, request) => self.confirmed(at, shard, request, None),
+            Event::ConfirmEnds(at, shard, request) => sessions::confirmed(self, at, shard, request, None),
             Event::GroupTick(group) => self.group_tick(group),
             Event::LeadershipTick(group, leadership) => self.leadership_tick(group, leadership),
             Event::LeadershipEnds(group, leadership) => self.leadership_ends(group, leadership),
@@ -311,21 +311,21 @@ impl World {
             }
             Event::ApplyPlacement(id) => self.apply_placement(id),
             Event::ApplyCatalog(id) => self.apply_catalog(id),
-            Event::LoseDisks(region) => self.lose_disks(region),
-            Event::Restore(region) => self.restore(region),
+            Event::LoseDisks(region) => restore::lose_disks(self, region),
+            Event::Restore(region) => restore::restore(self, region),
             Event::LinkTick(at) => self.link_tick(at),
             Event::LinkConnect(at, region) => self.link_connect(at, region),
             Event::LinkOpened(at, region, node, attempt) => self.open_another(at, region, node, attempt),
             Event::LinkConnected(connection) => self.link_connected(connection),
-            Event::LinkRequest(connection, request) => self.link_request(connection, *request),
+            Event::LinkRequest(connection, request) => sessions::link_request(self, connection, *request),
             Event::LinkReply(connection, reply) => self.link_reply(connection, *reply),
-            Event::SessionTick(connection, count) => self.session_tick(connection, count),
-            Event::SessionLooks(connection, input) => self.session(connection, *input),
+            Event::SessionTick(connection, count) => sessions::session_tick(self, connection, count),
+            Event::SessionLooks(connection, input) => sessions::step_session(self, connection, *input),
             Event::ShowCopy(at, shard) => self.show_copy(at, shard),
             Event::Mark(at, shard) => self.mark(at, shard),
-            Event::Begun { at, shard, upto } => self.begun(at, shard, upto),
-            Event::Repair(at) => self.look_for_repairs(at),
-            Event::RepairFrom(at, sources, range) => self.repair_from(at, sources, range),
+            Event::Begun { at, shard, upto } => damage::begun(self, at, shard, upto),
+            Event::Repair(at) => damage::look_for_repairs(self, at),
+            Event::RepairFrom(at, sources, range) => damage::repair_from(self, at, sources, range),
             Event::Said { from, to, shard, message } => self.replica_says(from, to, shard, *message),
             Event::Operation => self.operation(),
             Event::Publish { node, client, ticket, publish } => {

@@ -8,7 +8,7 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LogEnd, NodeId, Seq, SetVersion, ShardId};
 
 use super::messages::epoch_of;
-use super::{At, Event, Packet, World, names};
+use super::{At, Event, Packet, World, damage, keeping, names, observe, sessions, skipping};
 use crate::check::Law;
 use crate::check::{marks, promises};
 use crate::host::{Pump, Unapplied};
@@ -43,8 +43,8 @@ impl World {
             process.submit(shard);
         }
         self.mark_later(at, shard);
-        self.counts(at, shard);
-        self.observe(at, shard);
+        observe::counts(self, at, shard);
+        observe::observe(self, at, shard);
         let (stored, Some(process)) = (self.stored_end(id, shard), self.process(at)) else { return };
         let after = process.hosts.get(&shard).map(|host| host.replica.marks()).unwrap_or(before);
         let indexed = if after.applied == before.applied {
@@ -57,7 +57,7 @@ impl World {
         self.wake_disk(at);
         self.wake_pumps(at, shard);
         self.show_soon(at, shard);
-        self.go_on_soon(at, shard);
+        skipping::go_on_soon(self, at, shard);
     }
 
     fn execute(&mut self, at: At, shard: ShardId, effect: Effect) {
@@ -65,7 +65,7 @@ impl World {
         self.met.met(names::effect(&effect));
         match effect {
             Effect::Append(frame) => {
-                self.appends(at, shard, &frame);
+                observe::appends(self, at, shard, &frame);
                 let Some(host) = self.process(at).and_then(|process| process.hosts.get_mut(&shard)) else {
                     return;
                 };
@@ -117,11 +117,11 @@ impl World {
             }
             Effect::Apply { through } => self.apply(at, shard, through),
             Effect::Ack { request, ack } => {
-                self.observe(at, shard);
-                self.acks(at, shard, request, ack);
+                observe::observe(self, at, shard);
+                observe::acks(self, at, shard, request, ack);
             }
-            Effect::Reject { request, reject } => self.rejects(at, shard, request, reject),
-            Effect::Readable { request, committed } => self.readable(at, shard, request, committed),
+            Effect::Reject { request, reject } => observe::rejects(self, at, shard, request, reject),
+            Effect::Readable { request, committed } => observe::readable(self, at, shard, request, committed),
             Effect::Fault(fault) => {
                 if let Some(host) = self.process(at).and_then(|process| process.hosts.get_mut(&shard)) {
                     host.fault = Some(fault.clone());
@@ -221,7 +221,7 @@ impl World {
 
     fn apply(&mut self, at: At, shard: ShardId, through: Seq) {
         let me = at.node;
-        self.observe(at, shard);
+        observe::observe(self, at, shard);
         let Some(process) = self.process(at) else { return };
         let index = process.index.clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
@@ -248,10 +248,10 @@ impl World {
             return;
         }
         if effects.iter().any(|frame| frame.kept.is_some()) {
-            self.look_at_rows(at, shard);
+            keeping::look_at_rows(self, at, shard);
         }
         self.step(me, shard, Input::Applied(through));
-        self.tell_sessions(at, shard);
+        sessions::tell_sessions(self, at, shard);
     }
 
     /// Placement has elected: by a driver's word, or by the node's own copy of the state.
@@ -275,7 +275,7 @@ impl World {
         let boot = process.boot;
         let host = process.ensure(me, shard, home);
         if host.replica.awaits_begun() && elected.node != me {
-            return self.ask_placement(at, shard);
+            return damage::ask_placement(self, at, shard);
         }
         let led = host.replica.leads();
         let earlier = host.set.clone();

@@ -15,22 +15,20 @@ use crate::settler::Settler;
 /// So many frames are written in vain.
 const FRAMES: usize = 3;
 
-impl World {
-    pub(super) fn release_a_truncation(&mut self) {
-        let up: Vec<NodeId> = self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-        let Some(id) = self.pick(&up).filter(|_| self.retention.is_some()) else { return };
-        let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
-        // This writes past the writer's queue, so it needs a shard whose log is already on the disk.
-        let mut written = process.hosts.iter().filter(|(shard, _)| process.queue.is_clear_of(**shard));
-        let end = written.find_map(|(shard, host)| Some((*shard, host.view.last()?.header)));
-        let Some((shard, last)) = end else { return };
-        if let Err(error) = truncate(process, shard, last) {
-            return self.judge(Law::OwnChecks, Err(format!("node {id} releases no truncation: {error}")));
-        }
-        self.met.met("end: a truncation's file released");
-        self.crash(id, false);
-        self.start(id);
+pub(super) fn release_a_truncation(world: &mut World) {
+    let up: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let Some(id) = world.pick(&up).filter(|_| world.retention.is_some()) else { return };
+    let Some(process) = world.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
+    // This writes past the writer's queue, so it needs a shard whose log is already on the disk.
+    let mut written = process.hosts.iter().filter(|(shard, _)| process.queue.is_clear_of(**shard));
+    let end = written.find_map(|(shard, host)| Some((*shard, host.view.last()?.header)));
+    let Some((shard, last)) = end else { return };
+    if let Err(error) = truncate(process, shard, last) {
+        return world.judge(Law::OwnChecks, Err(format!("node {id} releases no truncation: {error}")));
     }
+    world.met.met("end: a truncation's file released");
+    world.crash(id, false);
+    world.start(id);
 }
 
 fn truncate(process: &mut Process, shard: ShardId, mut last: FrameHeader) -> Result<(), Box<dyn Error>> {

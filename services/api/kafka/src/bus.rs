@@ -11,7 +11,7 @@ use meridian_batch::Codec;
 use meridian_types::{
     Lane, NodeId, Offset, Origin, Partition, RegionName, StreamId, StreamName, TenantName, Timestamp,
 };
-use meridian_wire::{ApiError, Message, Reason, v1};
+use meridian_wire::{ApiError, Reason, Rpc, v1};
 
 /// The other end of a connection.
 #[derive(Clone, Debug)]
@@ -60,12 +60,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// What Kafka's clients know as a cluster: the nodes of this region.
     fn world(&self) -> World;
 
-    /// Makes a call of `meridian.v1` that has one message each way, by its path, as in `/meridian.v1.StreamService/CreateStream`.
-    fn call<Q: Message + 'static, A: Message + Default + 'static>(
-        &self,
-        path: &'static str,
-        request: Q,
-    ) -> impl Future<Output = Result<A, ApiError>> + Send;
+    /// Calls a unary RPC of the client API, with the same authorization, quotas and auditing as over gRPC.
+    fn call<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
 
     /// The streams that the client may see, by name.
     fn streams(&self) -> Vec<Arc<StreamView>>;

@@ -13,7 +13,7 @@ use meridian_types::{
     Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId, StreamName,
     TenantName, Timestamp,
 };
-use meridian_wire::{ApiError, Message, Reason, v1};
+use meridian_wire::{ApiError, Message, Reason, Rpc, v1};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -29,7 +29,7 @@ pub(crate) const ELSEWHERE: Origin = Origin::first(RegionId(2));
 /// The node that answers.
 pub(crate) const ME: NodeId = NodeId(1);
 
-/// What [`FakeBus::on`] is given in place of a path, to say what becomes of transactions. Otherwise there are none.
+/// The path that [`FakeBus::called`] lists for [`Caller::transact`].
 pub(crate) const TRANSACT: &str = "transact";
 
 type Answer = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
@@ -152,8 +152,23 @@ impl FakeBus {
         self.0.world.lock().lanes.get_mut(&lane).unwrap().transactions = vec![(state, first)];
     }
 
-    /// Answers calls of a path from now on.
-    pub fn on<Q: Message + Default, A: Message>(
+    /// Sets the handler of an RPC.
+    pub fn on<R: Rpc>(&self, handler: impl Fn(R) -> Result<R::Response, ApiError> + Send + Sync + 'static) {
+        self.set_handler(R::PATH, handler);
+    }
+
+    /// Sets the handler of [`Caller::transact`]. Without one, there are no transactions.
+    pub fn on_transaction(
+        &self,
+        handler: impl Fn(v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError>
+        + Send
+        + Sync
+        + 'static,
+    ) {
+        self.set_handler(TRANSACT, handler);
+    }
+
+    fn set_handler<Q: Message + Default, A: Message>(
         &self,
         path: &'static str,
         answer: impl Fn(Q) -> Result<A, ApiError> + Send + Sync + 'static,
@@ -219,6 +234,22 @@ impl FakeBus {
     }
 }
 
+impl FakeCaller {
+    fn handle<A: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &impl Message,
+    ) -> Result<A, ApiError> {
+        let answer = {
+            let mut world = self.0.world.lock();
+            world.called.push(path);
+            world.answers.get(path).cloned()
+        };
+        let answer = answer.unwrap_or_else(|| panic!("the test does not say what {path} answers"));
+        Ok(A::decode(&answer(&request.encode_to_vec())?[..]).unwrap())
+    }
+}
+
 impl Caller for FakeCaller {
     fn throttle(&self, flow: Flow) -> Duration {
         let until = self.0.world.lock().throttled_until.filter(|_| flow == Flow::Out);
@@ -257,18 +288,8 @@ impl Caller for FakeCaller {
         }
     }
 
-    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
-        &self,
-        path: &'static str,
-        request: Q,
-    ) -> Result<A, ApiError> {
-        let answer = {
-            let mut world = self.0.world.lock();
-            world.called.push(path);
-            world.answers.get(path).cloned()
-        };
-        let answer = answer.unwrap_or_else(|| panic!("the test does not say what {path} answers"));
-        Ok(A::decode(&answer(&request.encode_to_vec())?[..]).unwrap())
+    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        self.handle(R::PATH, &request)
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
@@ -303,7 +324,7 @@ impl Caller for FakeCaller {
 
     async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
         let is_answered = self.0.world.lock().answers.contains_key(TRANSACT);
-        if is_answered { self.call(TRANSACT, request).await } else { Ok(v1::TransactionResponse::default()) }
+        if is_answered { self.handle(TRANSACT, &request) } else { Ok(v1::TransactionResponse::default()) }
     }
 
     async fn extents(
@@ -439,10 +460,9 @@ mod tests {
     #[tokio::test]
     async fn calls_are_answered_as_the_test_says() {
         let bus = FakeBus::default();
-        let path = "/meridian.v1.StreamService/GetStream";
-        bus.on(path, |_: GetStreamRequest| Ok(GetStreamResponse::default()));
-        let answer: GetStreamResponse = bus.caller().call(path, GetStreamRequest::default()).await.unwrap();
-        assert_eq!((answer, bus.called()), (GetStreamResponse::default(), vec![path]));
+        bus.on(|_: GetStreamRequest| Ok(GetStreamResponse::default()));
+        let answer = bus.caller().call(GetStreamRequest::default()).await.unwrap();
+        assert_eq!((answer, bus.called()), (GetStreamResponse::default(), vec![GetStreamRequest::PATH]));
         assert_eq!(bus.caller().coordinator("billing"), Some(ME));
         bus.move_groups(NodeId(2));
         assert_eq!(bus.caller().coordinator("billing"), Some(NodeId(2)));

@@ -11,7 +11,7 @@ use meridian_kafka::{
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
-use meridian_wire::{ApiError, Message, v1};
+use meridian_wire::{ApiError, Rpc, v1};
 
 use super::Parts;
 use super::views::{Views, writers};
@@ -107,12 +107,8 @@ impl Caller for NodeCaller {
         }
     }
 
-    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
-        &self,
-        path: &'static str,
-        request: Q,
-    ) -> Result<A, ApiError> {
-        self.guest.call(path, request).await
+    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        self.guest.call(R::PATH, request).await
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {

@@ -8,8 +8,6 @@ use crate::bus::Caller;
 use crate::session::Session;
 use crate::{refusals, transactions};
 
-const INIT_PRODUCER: &str = "/meridian.v1.EventService/InitProducer";
-
 /// Answers InitProducerId. As in Kafka, whoever has an id and asks again is given another, unless it has a transactional one.
 pub(crate) async fn init_producer_id<C: Caller>(
     session: &Session<C>,
@@ -24,8 +22,7 @@ pub(super) async fn answer<C: Caller>(
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let begun: Result<v1::InitProducerResponse, ApiError> =
-        caller.call(INIT_PRODUCER, v1::InitProducerRequest::default()).await;
+    let begun = caller.call(v1::InitProducerRequest::default()).await;
     let given = match (begun, &request.transactional_id) {
         (Err(error), _) => Err(refused(&error)),
         (Ok(new), None) => Ok(v1::TransactionProducer { id: new.id, epoch: 0 }),

@@ -3,7 +3,7 @@
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, TopicName, TransactionalId};
 use meridian_types::{NodeId, Partition, TenantName, Timestamp};
-use meridian_wire::{Message, v1};
+use meridian_wire::{Rpc, v1};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -124,12 +124,8 @@ impl Caller for Slow {
         self.bus.world()
     }
 
-    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
-        &self,
-        path: &'static str,
-        request: Q,
-    ) -> Result<A, ApiError> {
-        self.bus.call(path, request).await
+    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        self.bus.call(request).await
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
@@ -235,17 +231,14 @@ async fn begun(bus: &FakeBus, transactional_id: Option<&'static str>) -> (i16, i
 #[tokio::test]
 async fn producers_are_given_new_ids_or_those_that_their_transactional_ids_have() {
     let bus = FakeBus::default();
-    let path = "/meridian.v1.EventService/InitProducer";
-    bus.on(path, |_: v1::InitProducerRequest| Ok(v1::InitProducerResponse { id: 7, epoch: 0 }));
+    bus.on(|_: v1::InitProducerRequest| Ok(v1::InitProducerResponse { id: 7, epoch: 0 }));
     assert_eq!(begun(&bus, None).await, (0, 7, 0));
-    bus.on(crate::fake::TRANSACT, |asked: v1::TransactionRequest| {
+    bus.on_transaction(|asked: v1::TransactionRequest| {
         assert_eq!((asked.id.as_str(), asked.producer), ("t", None));
         let producer = Some(v1::TransactionProducer { id: 3, epoch: 9 });
         Ok(v1::TransactionResponse { producer, ..v1::TransactionResponse::default() })
     });
     assert_eq!(begun(&bus, Some("t")).await, (0, 3, 9));
-    bus.on::<v1::InitProducerRequest, v1::InitProducerResponse>(path, |_| {
-        Err(ApiError::new(Reason::NotReady, "starting"))
-    });
+    bus.on(|_: v1::InitProducerRequest| Err(ApiError::new(Reason::NotReady, "starting")));
     assert_eq!(begun(&bus, None).await, (ResponseError::CoordinatorLoadInProgress.code(), -1, -1));
 }

@@ -16,7 +16,6 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::grants::{Acl, Filter, TOPIC, acls_of, grants_for};
-use super::rights::WHO_AM_I;
 use super::{Refused, at_once, names};
 use crate::Caller;
 use crate::session::Session;
@@ -26,7 +25,7 @@ const ACLS: usize = 1000;
 
 /// Grants are of a tenant, ACLs of the client's own.
 async fn own_tenant<C: Caller>(caller: &C) -> Result<String, Refused> {
-    let who: v1::WhoAmIResponse = caller.call(WHO_AM_I, v1::WhoAmIRequest {}).await?;
+    let who = caller.call(v1::WhoAmIRequest {}).await?;
     if who.tenant.is_empty() {
         let message = "cannot determine the ACL's tenant, because you have access to several tenants: use `meridian grant`";
         return Err(Refused::new(ResponseError::InvalidRequest, message));
@@ -47,8 +46,7 @@ async fn granted<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Grant, 
     let (mut all, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListGrantsRequest { page_size: 0, page_token };
-        let path = "/meridian.v1.AccessService/ListGrants";
-        let answer: v1::ListGrantsResponse = caller.call(path, request).await.map_err(denied)?;
+        let answer = caller.call(request).await.map_err(denied)?;
         let grants = answer.grants.into_iter().map(|grant| {
             let acls = acls_of(&grant, tenant);
             (grant, acls)
@@ -139,12 +137,14 @@ async fn create<C: Caller>(
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
     let topic = names::meant(&acl.resource_name, |stream| caller.known(stream));
     if let Some(topic) = topic.filter(|topic| acl.resource_type == TOPIC && !topic.is_own()) {
-        return Err(Refused::elsewhere(&topic, "create the ACL on the stream's main topic, whose ACLs also apply to this topic"));
+        return Err(Refused::elsewhere(
+            &topic,
+            "create the ACL on the stream's main topic, whose ACLs also apply to this topic",
+        ));
     }
     for grant in grants_for(acl, all, tenant)? {
         let request = v1::CreateGrantRequest { grant: Some(grant) };
-        let path = "/meridian.v1.AccessService/CreateGrant";
-        caller.call::<_, v1::CreateGrantResponse>(path, request).await.map_err(denied)?;
+        caller.call(request).await.map_err(denied)?;
     }
     Ok(())
 }
@@ -181,8 +181,7 @@ async fn delete<C: Caller>(
             continue;
         }
         let request = v1::DeleteGrantRequest { grant: Some(grant) };
-        let path = "/meridian.v1.AccessService/DeleteGrant";
-        let deleted: Result<v1::DeleteGrantResponse, _> = caller.call(path, request).await.map_err(denied);
+        let deleted = caller.call(request).await.map_err(denied);
         let (error, message) = match deleted {
             Ok(_) => (0, None),
             Err(refused) => (refused.code(), refused.text()),
@@ -217,17 +216,17 @@ mod tests {
     /// A bus that keeps grants.
     fn bus() -> (FakeBus, Arc<Mutex<Vec<v1::Grant>>>) {
         let (bus, grants) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
-        bus.on(WHO_AM_I, |_: v1::WhoAmIRequest| {
+        bus.on(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
         let kept = grants.clone();
-        bus.on("/meridian.v1.AccessService/CreateGrant", move |request: v1::CreateGrantRequest| {
+        bus.on(move |request: v1::CreateGrantRequest| {
             kept.lock().push(request.grant.unwrap());
             Ok(v1::CreateGrantResponse { created: true })
         });
         let kept = grants.clone();
         // A page has one.
-        bus.on("/meridian.v1.AccessService/ListGrants", move |request: v1::ListGrantsRequest| {
+        bus.on(move |request: v1::ListGrantsRequest| {
             let (kept, at) = (kept.lock(), request.page_token.parse::<usize>().unwrap_or_default());
             let next_page_token = if at + 1 < kept.len() { (at + 1).to_string() } else { String::new() };
             Ok(v1::ListGrantsResponse {
@@ -236,7 +235,7 @@ mod tests {
             })
         });
         let kept = grants.clone();
-        bus.on("/meridian.v1.AccessService/DeleteGrant", move |request: v1::DeleteGrantRequest| {
+        bus.on(move |request: v1::DeleteGrantRequest| {
             kept.lock().retain(|grant| Some(grant) != request.grant.as_ref());
             Ok(v1::DeleteGrantResponse { deleted: true })
         });

@@ -100,9 +100,7 @@ async fn create<C: Caller>(
     if let Some(timeout_ms) = timeout_ms {
         let (stream, settings) = (Some(named(name)), Some(settings.clone()));
         let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
-        let path = "/meridian.v1.StreamService/CreateStream";
-        let answer: v1::CreateStreamResponse =
-            caller.call(path, request).await.map_err(Refused::of_settings)?;
+        let answer = caller.call(request).await.map_err(Refused::of_settings)?;
         if !answer.created {
             return Err(is_there(name));
         }
@@ -291,8 +289,7 @@ async fn delete<C: Caller>(caller: &C, asked: &DeleteTopicState, timeout_ms: u64
         // Not one that was made under its name since.
         stream_id: stream.id.0,
     };
-    let path = "/meridian.v1.StreamService/DeleteStream";
-    caller.call::<_, v1::DeleteStreamResponse>(path, request).await?;
+    caller.call(request).await?;
     Ok(topic)
 }
 
@@ -354,8 +351,7 @@ async fn trim<C: Caller>(
     if before.lanes().next().is_some() {
         let stream = Some(named(topic.stream().name.as_str()));
         let request = v1::TrimStreamRequest { stream, before: before.to_bytes().into() };
-        let path = "/meridian.v1.StreamService/TrimStream";
-        caller.call::<_, v1::TrimStreamResponse>(path, request).await?;
+        caller.call(request).await?;
     }
     Ok(lows)
 }
@@ -411,7 +407,7 @@ mod tests {
     async fn a_topic_is_made_as_a_stream_and_its_name_is_taken_then() {
         let bus = FakeBus::default();
         let there = bus.clone();
-        bus.on("/meridian.v1.StreamService/CreateStream", move |request: v1::CreateStreamRequest| {
+        bus.on(move |request: v1::CreateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!(settings.retention_ms, Some(60_000));
             there.stream(&request.stream.unwrap().stream, settings.partitions);
@@ -439,7 +435,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_stops_sends_admin_clients_to_another() {
         let bus = FakeBus::default();
-        bus.on("/meridian.v1.StreamService/CreateStream", |_: v1::CreateStreamRequest| {
+        bus.on(|_: v1::CreateStreamRequest| {
             Err::<v1::CreateStreamResponse, _>(ApiError::new(Reason::NotReady, "this node is stopping"))
         });
         let request = CreateTopicsRequest::default().with_topics(vec![asked("orders", 1, 1)]);
@@ -451,7 +447,7 @@ mod tests {
     async fn only_the_streams_own_topic_is_deleted() {
         let bus = FakeBus::default();
         let orders = bus.stream("orders", 1);
-        bus.on("/meridian.v1.StreamService/DeleteStream", move |request: v1::DeleteStreamRequest| {
+        bus.on(move |request: v1::DeleteStreamRequest| {
             assert_eq!((request.stream_id, request.timeout_ms), (orders.id.0, 500));
             Ok(v1::DeleteStreamResponse::default())
         });
@@ -479,20 +475,19 @@ mod tests {
             let lane = Lane { stream: bus.stream("users", 1).id, partition: Partition(0), origin: HERE };
             bus.append(lane, batch(&["a"])).unwrap();
             bus.compact("users");
-            bus.on("/meridian.v1.StreamService/GetStream", move |_: v1::GetStreamRequest| {
+            bus.on(move |_: v1::GetStreamRequest| {
                 let labels = [("kafka.cleanup.policy".to_owned(), policy.to_owned())].into();
                 let settings = Some(v1::StreamSettings { labels, ..Default::default() });
                 let stream = Some(v1::Stream { settings, ..Default::default() });
                 Ok(v1::GetStreamResponse { stream })
             });
-            let path = "/meridian.v1.StreamService/TrimStream";
-            bus.on(path, |_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
+            bus.on(|_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
             let all = vec![DeleteRecordsPartition::default().with_offset(ALL)];
             let topic = DeleteRecordsTopic::default().with_name(topic_name("users")).with_partitions(all);
             let answer =
                 trim_all(&bus.caller(), DeleteRecordsRequest::default().with_topics(vec![topic])).await;
             assert_eq!(answer.topics[0].partitions[0].error_code, error, "{policy}");
-            assert_eq!(bus.called().contains(&path), error == 0, "{policy}");
+            assert_eq!(bus.called().iter().any(|path| path.ends_with("/TrimStream")), error == 0, "{policy}");
         }
     }
 
@@ -504,7 +499,7 @@ mod tests {
             let lane = Lane { stream: stream.id, partition, origin: HERE };
             bus.append(lane, batch(&["a", "b", "c"])).unwrap();
         }
-        bus.on("/meridian.v1.StreamService/TrimStream", move |request: v1::TrimStreamRequest| {
+        bus.on(move |request: v1::TrimStreamRequest| {
             let before = Cursor::from_bytes(&request.before).unwrap();
             let lanes = before.lanes().map(|(lane, next)| (lane.partition.0, lane.origin, next.0));
             assert_eq!(lanes.collect::<Vec<_>>(), [(0, HERE, 3), (1, HERE, 2)]);

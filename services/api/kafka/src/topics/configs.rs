@@ -240,14 +240,14 @@ mod tests {
     fn bus() -> FakeBus {
         let bus = FakeBus::default();
         bus.stream("orders", 2);
-        bus.on("/meridian.v1.StreamService/GetStream", |request: v1::GetStreamRequest| {
+        bus.on(|request: v1::GetStreamRequest| {
             let settings =
                 v1::StreamSettings { partitions: 2, retention_ms: Some(60_000), ..Default::default() };
             let (name, settings) = (request.stream, Some(settings));
             let stream = Some(v1::Stream { name, settings, version: 5, ..v1::Stream::default() });
             Ok(v1::GetStreamResponse { stream })
         });
-        bus.on("/meridian.v1.StreamService/UpdateStream", |request: v1::UpdateStreamRequest| {
+        bus.on(|request: v1::UpdateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!((request.expected_version, settings.partitions), (5, 2));
             assert_eq!(settings.retention_ms, Some(120_000));

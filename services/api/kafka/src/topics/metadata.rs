@@ -322,7 +322,7 @@ mod tests {
     async fn a_topic_is_made_by_its_name_only_where_node_and_client_want_that() {
         let bus = FakeBus::default();
         let there = bus.clone();
-        bus.on("/meridian.v1.StreamService/CreateStream", move |request: v1::CreateStreamRequest| {
+        bus.on(move |request: v1::CreateStreamRequest| {
             there.stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
             Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
         });
@@ -364,7 +364,7 @@ mod tests {
     #[tokio::test]
     async fn partitions_come_page_by_page() {
         let bus = FakeBus::default();
-        bus.on("/meridian.v1.AccessService/WhoAmI", |_: v1::WhoAmIRequest| Ok(v1::WhoAmIResponse::default()));
+        bus.on(|_: v1::WhoAmIRequest| Ok(v1::WhoAmIResponse::default()));
         for (name, partitions) in [("a", 3), ("b", 2), ("c", 1)] {
             bus.stream(name, partitions);
         }

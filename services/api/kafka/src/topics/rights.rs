@@ -10,9 +10,6 @@ use super::operations::{
 };
 use crate::Caller;
 
-pub(super) const WHO_AM_I: &str = "/meridian.v1.AccessService/WhoAmI";
-const CHECK_ACCESS: &str = "/meridian.v1.AccessService/CheckAccess";
-
 /// Nobody asks, or the bus does not say.
 pub(super) const UNKNOWN: i32 = i32::MIN;
 
@@ -47,7 +44,7 @@ impl<'a, C: Caller> Rights<'a, C> {
     pub(super) async fn of(caller: &'a C, is_asked: bool) -> Self {
         let mut rights = Self { caller, tenant: String::new(), everywhere: 0 };
         if is_asked {
-            let who: Result<v1::WhoAmIResponse, _> = caller.call(WHO_AM_I, v1::WhoAmIRequest {}).await;
+            let who = caller.call(v1::WhoAmIRequest {}).await;
             rights.tenant = who.map(|who| who.tenant).unwrap_or_default();
         }
         if !rights.tenant.is_empty() {
@@ -97,7 +94,7 @@ impl<'a, C: Caller> Rights<'a, C> {
             permission: permission.to_owned(),
             resource: resource.to_owned(),
         };
-        let answer: Result<v1::CheckAccessResponse, _> = self.caller.call(CHECK_ACCESS, request).await;
+        let answer = self.caller.call(request).await;
         answer.is_ok_and(|answer| answer.allowed)
     }
 }
@@ -107,13 +104,13 @@ impl<'a, C: Caller> Rights<'a, C> {
 /// # Errors
 /// TOPIC_AUTHORIZATION_FAILED, with what would help.
 pub(super) async fn check_manages<C: Caller>(caller: &C, stream: &str) -> Result<(), Refused> {
-    let who: v1::WhoAmIResponse = caller.call(WHO_AM_I, v1::WhoAmIRequest {}).await?;
+    let who = caller.call(v1::WhoAmIRequest {}).await?;
     let request = v1::CheckAccessRequest {
         principal: String::new(),
         permission: "manage-streams".to_owned(),
         resource: format!("{}/{stream}", who.tenant),
     };
-    let answer: v1::CheckAccessResponse = caller.call(CHECK_ACCESS, request).await?;
+    let answer = caller.call(request).await?;
     match answer.allowed {
         true => Ok(()),
         false => Err(Refused::new(ResponseError::TopicAuthorizationFailed, answer.why)),
@@ -129,10 +126,10 @@ mod tests {
     async fn a_client_hears_what_its_grants_let_it_do() {
         let bus = FakeBus::default();
         let orders = bus.stream("orders", 1);
-        bus.on(WHO_AM_I, |_: v1::WhoAmIRequest| {
+        bus.on(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
-        bus.on(CHECK_ACCESS, |request: v1::CheckAccessRequest| {
+        bus.on(|request: v1::CheckAccessRequest| {
             let allowed = matches!(
                 (request.permission.as_str(), request.resource.as_str()),
                 ("view", "shop/*") | ("view" | "publish", "shop/orders")

@@ -19,7 +19,7 @@ pub(super) async fn read<C: Caller>(
     topic: &Topic,
 ) -> Result<(v1::Stream, v1::StreamSettings), ApiError> {
     let request = v1::GetStreamRequest { stream: Some(named(topic.stream().name.as_str())) };
-    let answer: v1::GetStreamResponse = caller.call("/meridian.v1.StreamService/GetStream", request).await?;
+    let answer = caller.call(request).await?;
     let mut stream = answer.stream.unwrap_or_default();
     let settings = stream.settings.take();
     let settings = settings.ok_or_else(|| ApiError::new(Reason::Internal, "the stream has no settings"))?;
@@ -42,6 +42,5 @@ pub(super) async fn update<C: Caller>(
         has_region_retention: true,
         has_min_regions: true,
     };
-    let path = "/meridian.v1.StreamService/UpdateStream";
-    caller.call::<_, v1::UpdateStreamResponse>(path, request).await.map(drop)
+    caller.call(request).await.map(drop)
 }

@@ -8,14 +8,14 @@ use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::fake::{FakeBus, FakeCaller, TRANSACT};
+use crate::fake::{FakeBus, FakeCaller};
 
 /// A session with a bus that refuses so, and what that was asked.
 fn session(refusal: Refusal) -> (Session<FakeCaller>, Arc<Mutex<Vec<v1::TransactionRequest>>>) {
     let (bus, asked) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
     bus.stream("orders", 2);
     let noted = asked.clone();
-    bus.on(TRANSACT, move |request: v1::TransactionRequest| {
+    bus.on_transaction(move |request: v1::TransactionRequest| {
         noted.lock().push(request);
         Ok(v1::TransactionResponse { refusal: refusal.into(), ..v1::TransactionResponse::default() })
     });

@@ -31,6 +31,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let clients = protox::compile(CLIENTS.map(|file| folder.join(file)), [&root])?;
     std::fs::write(out.join("client_descriptors.bin"), clients.encode_to_vec())?;
+    // Implements `Rpc` for the request of each unary method.
+    let mut rpcs = Vec::new();
+    for service in clients.file.iter().flat_map(|file| &file.service) {
+        for method in service.method.iter().filter(|m| !m.client_streaming() && !m.server_streaming()) {
+            let path = format!("/meridian.v1.{}/{}", service.name(), method.name());
+            let [request, response] =
+                [method.input_type(), method.output_type()].map(|name| name.replace(".meridian.v1.", "v1::"));
+            rpcs.push(format!(
+                "impl Rpc for {request} {{ const PATH: &'static str = {path:?}; type Response = {response}; }}"
+            ));
+        }
+    }
+    std::fs::write(out.join("rpcs.rs"), rpcs.join("\n"))?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")

@@ -6,6 +6,7 @@ mod connected_node;
 mod convert;
 mod endpoint;
 mod error;
+mod rpc;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX, HTTP_FRAME, PUBLISH_EVENTS, PUBLISH_HEADERS, PublishCounts,
@@ -17,6 +18,7 @@ pub use endpoint::endpoint;
 pub use error::{ApiError, DOMAIN, Reason, is_passing};
 /// What every generated message is.
 pub use prost::Message;
+pub use rpc::Rpc;
 
 /// The package `meridian.v1`, generated.
 #[allow(missing_docs, clippy::all)]

@@ -13,7 +13,6 @@ use uuid::Uuid;
 
 use crate::bus::Caller;
 
-const HEARTBEAT: &str = "/meridian.v1.GroupService/Heartbeat";
 /// By this name a node takes over from another one.
 pub(crate) const INSTANCE: &str = "kafka";
 /// So long the bus waits for a node that dies, where no other one takes over.
@@ -111,7 +110,7 @@ impl Seat {
             wait_ms: NEWS.as_millis() as u64,
             ..self.sign(life)
         };
-        let answer: v1::HeartbeatResponse = caller.call(HEARTBEAT, request).await?;
+        let answer = caller.call(request).await?;
         let held = &answer.partitions;
         if !life.is_crowded && held.iter().any(|held| held.give_up) {
             life.is_crowded = true;
@@ -135,7 +134,7 @@ impl Seat {
     /// Gives the place up. Where that is not heard, the bus finds out after the session's time.
     pub(super) async fn leave<C: Caller>(&self, caller: &C, life: &Life) {
         let request = v1::HeartbeatRequest { leaves: true, ..self.sign(life) };
-        let left: Result<v1::HeartbeatResponse, ApiError> = caller.call(HEARTBEAT, request).await;
+        let left = caller.call(request).await;
         if let Err(error) = left {
             tracing::debug!(group = %self.group, stream = %self.name, %error, "failed to report that a Kafka consumer group is empty");
         }

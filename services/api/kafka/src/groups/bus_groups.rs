@@ -48,8 +48,7 @@ pub(super) async fn both<C: Caller>(
             page_token,
             ..v1::ListGroupsRequest::default()
         };
-        let page: v1::ListGroupsResponse =
-            caller.call("/meridian.v1.GroupService/ListGroups", request).await?;
+        let page = caller.call(request).await?;
         groups.extend(page.groups);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -97,8 +96,7 @@ pub(super) async fn either<C: Caller>(
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
     let request = v1::GetGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
-    let answer: Result<v1::GetGroupResponse, _> =
-        caller.call("/meridian.v1.GroupService/GetGroup", request).await;
+    let answer = caller.call(request).await;
     match answer {
         Ok(answer) => Ok(answer.group),
         Err(error) if error.reason == Reason::GroupNotFound => Ok(None),
@@ -116,7 +114,7 @@ pub(super) async fn delete_on<C: Caller>(
     name: &StreamName,
 ) -> Result<(), ApiError> {
     let request = v1::DeleteGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
-    let _: v1::DeleteGroupResponse = caller.call("/meridian.v1.GroupService/DeleteGroup", request).await?;
+    caller.call(request).await?;
     Ok(())
 }
 

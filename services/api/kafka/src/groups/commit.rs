@@ -210,7 +210,7 @@ pub(super) async fn keep<C: Caller>(
         };
         let is_nobodys = member.is_empty();
         let request = request(name, positions, member, &partitions, &epochs);
-        let kept: v1::CommitResponse = caller.call("/meridian.v1.GroupService/Commit", request).await?;
+        let kept = caller.call(request).await?;
         if kept.lost.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -222,8 +222,7 @@ pub(super) async fn keep<C: Caller>(
                 group: name.name.to_string(),
                 ..v1::CreateGroupRequest::default()
             };
-            let _: v1::CreateGroupResponse =
-                caller.call("/meridian.v1.GroupService/CreateGroup", create).await?;
+            caller.call(create).await?;
         }
     }
     Ok(lost)

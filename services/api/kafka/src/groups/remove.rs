@@ -146,7 +146,7 @@ async fn forget_lanes<C: Caller>(
         to: Some(v1::GroupStart { from: Some(from) }),
         dry_run: false,
     };
-    let _: v1::ResetGroupResponse = caller.call("/meridian.v1.GroupService/ResetGroup", reset).await?;
+    caller.call(reset).await?;
     if !lanes.is_empty() {
         keep(caller, None, name, &Positions { stream: stream.id, name: stream.name.clone(), lanes }).await?;
     }

@@ -27,8 +27,7 @@ const NO_STREAM: &str = "__consumer_offsets";
 async fn may<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
     let (principal, permission) = (String::new(), permission.to_owned());
     let request = v1::CheckAccessRequest { principal, permission, resource };
-    let checked: v1::CheckAccessResponse =
-        caller.call("/meridian.v1.AccessService/CheckAccess", request).await?;
+    let checked = caller.call(request).await?;
     Ok(checked.allowed)
 }
 
@@ -50,8 +49,7 @@ async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName
         leaves: true,
         ..v1::HeartbeatRequest::default()
     };
-    let _: Result<v1::HeartbeatResponse, ApiError> =
-        caller.call("/meridian.v1.GroupService/Heartbeat", leave).await;
+    let _ = caller.call(leave).await;
 }
 
 /// The streams on which a permission is checked: for a group that reads none, all that the client sees.

@@ -50,12 +50,12 @@ impl Rig {
     fn new() -> Self {
         let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Kept>>::default());
         bus.stream("orders", 2);
-        bus.on("/meridian.v1.AccessService/CheckAccess", |request: v1::CheckAccessRequest| {
+        bus.on(|request: v1::CheckAccessRequest| {
             let allowed = request.resource.contains("/orders") && request.resource.ends_with("@billing");
             Ok(v1::CheckAccessResponse { allowed, ..v1::CheckAccessResponse::default() })
         });
         let group = kept.clone();
-        bus.on("/meridian.v1.GroupService/Heartbeat", move |request: v1::HeartbeatRequest| {
+        bus.on(move |request: v1::HeartbeatRequest| {
             group.lock().member = if request.leaves { String::new() } else { request.member };
             let part =
                 |partition| v1::AssignedPartition { partition, epoch: 1, ..v1::AssignedPartition::default() };
@@ -68,7 +68,7 @@ impl Rig {
             })
         });
         let group = kept.clone();
-        bus.on("/meridian.v1.GroupService/Commit", move |request: v1::CommitRequest| {
+        bus.on(move |request: v1::CommitRequest| {
             let mut group = group.lock();
             if group.member != request.member {
                 let lost = request.holds.iter().map(|held| held.partition).collect();
@@ -82,7 +82,7 @@ impl Rig {
             Ok(v1::CommitResponse::default())
         });
         let group = kept.clone();
-        bus.on("/meridian.v1.GroupService/GetGroup", move |_: v1::GetGroupRequest| {
+        bus.on(move |_: v1::GetGroupRequest| {
             let lane = |(lane, (next, note)): (&Lane, &(u64, String))| v1::CommittedLane {
                 lane: Some((*lane).into()),
                 next: *next,
@@ -92,20 +92,18 @@ impl Rig {
             let committed = group.lock().committed.iter().map(lane).collect();
             Ok(v1::GetGroupResponse { group: Some(v1::Group { committed, ..v1::Group::default() }) })
         });
-        bus.on("/meridian.v1.GroupService/ListGroups", |request: v1::ListGroupsRequest| {
+        bus.on(|request: v1::ListGroupsRequest| {
             let stream = Some(v1::StreamRef { tenant: String::new(), stream: "orders".into() });
             let group = v1::GroupSummary { stream, group: "billing".into(), ..v1::GroupSummary::default() };
             let groups = if request.group == "billing" { vec![group] } else { Vec::new() };
             Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
         });
         let group = kept.clone();
-        bus.on("/meridian.v1.GroupService/ResetGroup", move |_: v1::ResetGroupRequest| {
+        bus.on(move |_: v1::ResetGroupRequest| {
             group.lock().committed.clear();
             Ok(v1::ResetGroupResponse::default())
         });
-        bus.on("/meridian.v1.GroupService/DeleteGroup", |_: v1::DeleteGroupRequest| {
-            Ok(v1::DeleteGroupResponse {})
-        });
+        bus.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
         let session = Session::new(bus.caller(), IpAddr::V4(Ipv4Addr::LOCALHOST), Arc::default());
         Self { bus, session: session.next(Some(text("shop"))), kept }
     }
@@ -255,9 +253,7 @@ async fn a_lane_without_a_commit_resumes_at_the_start_of_the_group() {
     rig.bus.trim(trimmed, Offset(2));
     let set = |scope: v1::GroupScope, cursor: Vec<u8>| {
         let group = v1::Group { scope: scope.into(), cursor: cursor.into(), ..v1::Group::default() };
-        rig.bus.on("/meridian.v1.GroupService/GetGroup", move |_: v1::GetGroupRequest| {
-            Ok(v1::GetGroupResponse { group: Some(group.clone()) })
-        });
+        rig.bus.on(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
     };
     for (scope, wanted) in [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
     {
@@ -388,7 +384,7 @@ async fn a_transaction_is_refused_positions_of_a_group_that_works_elsewhere() {
     let rig = Rig::new();
     let here = rig.session.caller().world().region.to_string();
     for (active, error) in [(here, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
-        rig.bus.on("/meridian.v1.GroupService/GetGroup", move |_: v1::GetGroupRequest| {
+        rig.bus.on(move |_: v1::GetGroupRequest| {
             let group = v1::Group { active_region: active.clone(), ..v1::Group::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })
         });
@@ -435,7 +431,7 @@ async fn a_transaction_keeps_the_epoch_with_its_position() {
     };
 
     let rig = Rig::new();
-    rig.bus.on(crate::fake::TRANSACT, |asked: v1::TransactionRequest| {
+    rig.bus.on_transaction(|asked: v1::TransactionRequest| {
         let Some(v1::transaction_request::Ask::Add(add)) = asked.ask else { panic!("nothing is added") };
         let position = &add.positions[0].lanes[0];
         assert_eq!(notes::told(position.next, &position.note).epoch, 1);
@@ -455,7 +451,7 @@ async fn a_transaction_keeps_the_epoch_with_its_position() {
 #[tokio::test]
 async fn a_group_whose_id_is_no_name_is_listed_by_its_id() {
     let rig = Rig::new();
-    rig.bus.on("/meridian.v1.GroupService/ListGroups", |request: v1::ListGroupsRequest| {
+    rig.bus.on(|request: v1::ListGroupsRequest| {
         let group = v1::GroupSummary { group: "_kafka.my_20group".into(), ..v1::GroupSummary::default() };
         let is_meant = request.group.is_empty() || request.group == group.group;
         let groups = if is_meant { vec![group] } else { Vec::new() };

@@ -108,7 +108,7 @@ pub(crate) async fn settle<C: Caller>(
                 settlements: settlements.collect(),
                 ..v1::SettleRequest::default()
             };
-            match caller.call::<_, v1::SettleResponse>("/meridian.v1.QueueService/Settle", request).await {
+            match caller.call(request).await {
                 Ok(answer) => {
                     some.iter()
                         .zip(answer.leases)

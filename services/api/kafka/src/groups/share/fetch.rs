@@ -198,7 +198,7 @@ impl<C: Caller> Fetch<'_, C> {
             lanes: lanes.keys().map(|lane| (*lane).into()).collect(),
             ..v1::ReceiveRequest::default()
         };
-        let answer = self.session.caller().call("/meridian.v1.QueueService/Receive", request).await;
+        let answer = self.session.caller().call(request).await;
         match answer {
             Ok(v1::ReceiveResponse { events, .. }) => Ok(events),
             // It was deleted while the member waited, whose next call makes it anew.

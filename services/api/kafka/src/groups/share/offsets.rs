@@ -146,11 +146,11 @@ async fn begin_at<C: Caller>(
         let settings = preset(caller, &name.name).await?;
         let request =
             v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
-        let _: v1::PutQueueResponse = caller.call("/meridian.v1.QueueService/PutQueue", request).await?;
+        caller.call(request).await?;
     } else {
         let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor)) });
         let request = v1::ResetGroupRequest { stream, group, to, dry_run: false };
-        let _: v1::ResetGroupResponse = caller.call("/meridian.v1.GroupService/ResetGroup", request).await?;
+        caller.call(request).await?;
     }
     Ok(())
 }

@@ -43,7 +43,7 @@ pub(crate) async fn change_queues<C: Caller>(
     for (stream, settings) in all {
         let (stream, group, settings) = (Some(stream_ref(&stream)), name.to_owned(), Some(settings));
         let request = v1::PutQueueRequest { stream, group, settings, ..Default::default() };
-        let _: v1::PutQueueResponse = caller.call("/meridian.v1.QueueService/PutQueue", request).await?;
+        caller.call(request).await?;
     }
     Ok(())
 }
@@ -57,8 +57,7 @@ pub(crate) async fn first_queue<C: Caller>(caller: &C) -> Result<(String, v1::Qu
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
         let request =
             v1::CreateStreamRequest { stream: Some(stream_ref(PRESETS)), settings, timeout_ms: PATIENCE_MS };
-        let _: v1::CreateStreamResponse =
-            caller.call("/meridian.v1.StreamService/CreateStream", request).await?;
+        caller.call(request).await?;
     }
     Ok((PRESETS.to_owned(), v1::QueueSettings::default()))
 }

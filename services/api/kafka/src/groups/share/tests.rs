@@ -29,8 +29,6 @@ use crate::groups::{delete_groups, list_groups};
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
 
-const SETTLE: &str = "/meridian.v1.QueueService/Settle";
-
 /// The queues called `mails`. An event's lease is its value.
 #[derive(Default)]
 struct Queue {
@@ -56,18 +54,18 @@ impl Rig {
     fn new() -> Self {
         let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Queue>>::default());
         kept.lock().cursor = Cursor::start(bus.stream("orders", 2).id).to_bytes().into();
-        bus.on("/meridian.v1.AccessService/CheckAccess", |request: v1::CheckAccessRequest| {
+        bus.on(|request: v1::CheckAccessRequest| {
             if request.resource.contains('^') {
                 return Err(ApiError::new(Reason::InvalidArgument, "no stream can be called so"));
             }
             let allowed = ["@mails", "@billing"].iter().any(|name| request.resource.ends_with(name));
             Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
         });
-        bus.on("/meridian.v1.GroupService/Heartbeat", |_: v1::HeartbeatRequest| {
+        bus.on(|_: v1::HeartbeatRequest| {
             Err::<v1::HeartbeatResponse, _>(ApiError::new(Reason::PermissionDenied, "only denials are sent"))
         });
         let queue = kept.clone();
-        bus.on("/meridian.v1.QueueService/Receive", move |request: v1::ReceiveRequest| {
+        bus.on(move |request: v1::ReceiveRequest| {
             let mut queue = queue.lock();
             let asked =
                 queue.ready.extract_if(.., |event| request.lanes.contains(event.lane.as_ref().unwrap()));
@@ -75,7 +73,7 @@ impl Rig {
             Ok(v1::ReceiveResponse { events, ..Default::default() })
         });
         let queue = kept.clone();
-        bus.on(SETTLE, move |request: v1::SettleRequest| {
+        bus.on(move |request: v1::SettleRequest| {
             let mut queue = queue.lock();
             if let Some(reason) = queue.refusal.take() {
                 return Err(ApiError::new(reason, "not now"));
@@ -96,29 +94,27 @@ impl Rig {
             Ok(v1::SettleResponse { leases: leases.collect() })
         });
         let queue = kept.clone();
-        bus.on("/meridian.v1.GroupService/GetGroup", move |request: v1::GetGroupRequest| {
+        bus.on(move |request: v1::GetGroupRequest| {
             let settings = (request.group == "mails").then(v1::QueueSettings::default);
             let group =
                 v1::Group { queue: settings, cursor: queue.lock().cursor.clone(), ..Default::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })
         });
-        bus.on("/meridian.v1.GroupService/ListGroups", |_: v1::ListGroupsRequest| {
+        bus.on(|_: v1::ListGroupsRequest| {
             let stream = Some(v1::StreamRef { stream: "orders".into(), ..Default::default() });
             let queue =
                 v1::GroupSummary { stream, group: "mails".into(), is_queue: true, ..Default::default() };
             Ok(v1::ListGroupsResponse { groups: vec![queue], ..Default::default() })
         });
         let queue = kept.clone();
-        bus.on("/meridian.v1.GroupService/ResetGroup", move |request: v1::ResetGroupRequest| {
+        bus.on(move |request: v1::ResetGroupRequest| {
             let Some(v1::group_start::From::Cursor(cursor)) = request.to.unwrap().from else {
                 panic!("no cursor")
             };
             queue.lock().cursor = cursor;
             Ok(v1::ResetGroupResponse::default())
         });
-        bus.on("/meridian.v1.GroupService/DeleteGroup", |_: v1::DeleteGroupRequest| {
-            Ok(v1::DeleteGroupResponse {})
-        });
+        bus.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
         Self { bus, groups: Arc::default(), queue: kept }
     }
 
@@ -390,17 +386,17 @@ async fn a_queue_begins_with_what_was_set_before_it_was_there() {
     let rig = Rig::new();
     let queues = Arc::<Mutex<std::collections::BTreeMap<String, v1::QueueSettings>>>::default();
     let bus = rig.bus.clone();
-    rig.bus.on("/meridian.v1.StreamService/CreateStream", move |request: v1::CreateStreamRequest| {
+    rig.bus.on(move |request: v1::CreateStreamRequest| {
         bus.stream(&request.stream.unwrap().stream, 1);
         Ok(v1::CreateStreamResponse::default())
     });
     let kept = queues.clone();
-    rig.bus.on("/meridian.v1.QueueService/PutQueue", move |request: v1::PutQueueRequest| {
+    rig.bus.on(move |request: v1::PutQueueRequest| {
         kept.lock().insert(request.stream.unwrap().stream, request.settings.unwrap());
         Ok(v1::PutQueueResponse::default())
     });
     let kept = queues.clone();
-    rig.bus.on("/meridian.v1.GroupService/GetGroup", move |request: v1::GetGroupRequest| {
+    rig.bus.on(move |request: v1::GetGroupRequest| {
         let queue = kept.lock().get(&request.stream.unwrap().stream).cloned();
         let group = queue.map(|queue| v1::Group { queue: Some(queue), ..Default::default() });
         Ok(v1::GetGroupResponse { group })

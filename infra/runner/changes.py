@@ -15,7 +15,9 @@ EXTRA_SOURCES = {"meridian-wire": ("proto/*",)}
 # Files outside a crate's folder that only its tests read.
 EXTRA_TEST_INPUTS = {
     "meridian-access": ("docs/reference/*",),
+    "meridian-check": ("docs/*",),
     "meridian-cli": ("README.md", "docs/*", "services/sdk/rust/tests/sdk/support/*"),
+    "meridian-disk": ("docs/*",),
     "meridian-node": ("services/*Cargo.toml",),
     "meridian-rating": ("docs/billing/rate-cards.md",),
     "meridian-sdk": (

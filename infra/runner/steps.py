@@ -175,10 +175,9 @@ SHORT_SUITES = [
 
 DATA_PATH = ["services/log/*/src/*", "services/replication/*/src/*"]
 SERVER = [*DATA_PATH, "services/api/coordination/src/*", "services/api/gateway/src/*", "services/node/src/*"]
+COMMAND = ["services/cli/src/*", "services/tools/*/src/*"]
 SLOW_SUITES = [
-    rust_tests(
-        "chaos", nextest(CHAOS_TESTS), covers=[*SERVER, "services/cli/src/*", "chaos/*", "infra/observability/*"]
-    ),
+    rust_tests("chaos", nextest(CHAOS_TESTS), covers=[*SERVER, *COMMAND, "chaos/*", "infra/observability/*"]),
     rust_tests(
         "sim",
         f"{nextest(SIMULATION_TESTS)}\nmake sim sim-mutants",

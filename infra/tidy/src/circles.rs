@@ -21,8 +21,6 @@ pub const KNOWN: &[&str] = &[
     "chaos/live/src/world",
     "chaos/sim/src/run",
     "chaos/sim/src/world",
-    "services/cli/src/input",
-    "services/cli/src/row",
     "services/sdk/rust/src/admin",
     "services/sdk/rust/src/client",
     "services/sdk/rust/src/consumer",

@@ -67,7 +67,7 @@ const CORES: &[&str] = &[
     "services/api/kafka/src/topics/times",
     "services/replication/metadata/src/driver",
     "services/common/batch/src",
-    "services/cli/src/check/judge",
+    "services/tools/check/src/judge",
 ];
 
 /// Checks one Rust file; `path` is relative to the repository.

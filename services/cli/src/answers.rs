@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use meridian_connect::target::{Region, Target};
 use meridian_sdk::SdkError;
+use meridian_terminal::exit::Failure;
 use tokio::time::{Instant, timeout_at};
-
-use crate::exit::Failure;
-use crate::target::{Region, Target};
 
 /// How long other regions may take once one has answered, where what they say is only shown.
 pub const OTHERS_WITHIN: Duration = Duration::from_secs(2);

@@ -1,14 +1,15 @@
 //! The command line: one variant a command, one file each.
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use meridian_billing_cli::{budget, cost, invoice, metering, organisation, quota, rate_card, sink, usage};
+use meridian_security_cli::access::{api_key, auth, grant, service_account, tenant};
+use meridian_security_cli::{audit, pki};
+use meridian_terminal::exit::{self, Failure, Outcome};
 
-use crate::access::{api_key, auth, grant, service_account, tenant};
-use crate::billing::{budget, cost, invoice, metering, organisation, quota, rate_card, usage};
-use crate::exit::{self, Failure, Outcome};
 use crate::{
-    audit, backup, check, completions, config, consume, context, demo, dev, disk, export, format, gap, group,
-    import, lag, manual, node, pki, publish, queue, reference, region, serve, shard, sink, stream,
-    support_bundle, top, transaction, verify,
+    backup, completions, config, consume, context, demo, dev, export, format, gap, group, import, lag,
+    manual, node, publish, queue, reference, region, serve, shard, stream, support_bundle, top, transaction,
+    verify,
 };
 
 /// Meridian, a multi-region event bus: publish in any region and read the same events in every region.
@@ -62,7 +63,7 @@ pub enum Command {
     Top(top::Args),
     /// Check production readiness (disks, clocks, certificates, fault tolerance and more) and suggest fixes.
     #[command(after_help = exit::TABLE)]
-    Check(check::Args),
+    Check(meridian_check::Args),
     /// Create, verify and restore backups of streams and the catalog.
     #[command(subcommand, after_help = exit::TABLE)]
     Backup(backup::Command),
@@ -81,7 +82,7 @@ pub enum Command {
     Node(node::Command),
     /// Inspect a node's data directory and check it for corruption, for example if the node does not start. Read-only.
     #[command(subcommand, after_help = exit::TABLE)]
-    Disk(disk::Command),
+    Disk(meridian_disk::Command),
     /// List shards with their leaders, replicas and progress, or move a replica.
     #[command(subcommand, after_help = exit::TABLE)]
     Shard(shard::Command),
@@ -180,7 +181,7 @@ impl Command {
             Self::Gap(command) => block_on(gap::run(command)),
             Self::Transaction(command) => block_on(transaction::run(command)),
             Self::Top(args) => block_on(top::run(args)),
-            Self::Check(args) => block_on(check::run(args)),
+            Self::Check(args) => block_on(meridian_check::run(args)),
             Self::SupportBundle(args) => block_on(support_bundle::run(args)),
             Self::Node(command) => block_on(node::run(command)),
             Self::Shard(command) => block_on(shard::run(command)),
@@ -203,7 +204,7 @@ impl Command {
             Self::Backup(command) => block_on(backup::run(command)),
             Self::Import(command) => block_on(import::run(command)),
             Self::Export(args) => block_on(export::run(args)),
-            Self::Disk(command) => disk::run(&command),
+            Self::Disk(command) => meridian_disk::run(&command),
             Self::Context(command) => context::run(command),
             Self::Pki(command) => pki::run(command),
             Self::Dev(args) => block_on(dev::run(args)),

@@ -9,20 +9,20 @@ use std::io::{self, BufWriter, StdoutLock, Write as _};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
+use meridian_connect::target::Target;
+use meridian_ingest::row::{EventRow, GapRow, Regions};
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{
     Admin, Client, ConsumeError, ConsumedEvent, ConsumerOptions, Gap, Item, Reason, StartFrom,
 };
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{human, moment, output};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
 
-use crate::exit::{Exit, Failure, Outcome};
-use crate::near::{self, MayBeRefusal as _};
-use crate::row::{EventRow, GapRow, Regions};
 use crate::scope::Scope;
-use crate::signals::Signals;
-use crate::target::Target;
 use crate::transaction::reporting_stalls;
-use crate::{human, moment, output};
 
 const BUFFER: usize = 1024 * 1024;
 

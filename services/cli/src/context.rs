@@ -4,15 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use meridian_connect::cluster_file::ClusterFile;
+use meridian_connect::contexts::{self, Context, ContextName};
+use meridian_connect::credentials::{CredentialFiles, Credentials};
+use meridian_connect::settings::{Options, context_in_use, variable, variables_before_context};
 use meridian_sdk::{Client, ClientOptions};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
 use serde_json::{Value, json};
-
-use crate::cluster_file::ClusterFile;
-use crate::contexts::{self, Context, ContextName};
-use crate::credentials::{CredentialFiles, Credentials};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
-use crate::settings::{Options, context_in_use, variable, variables_before_context};
 
 /// What to do with contexts.
 #[derive(Debug, Subcommand)]
@@ -220,7 +219,9 @@ fn is(in_use: &InUse, name: &ContextName) -> bool {
 fn note(in_use: &InUse, set: Option<&&str>) -> Option<String> {
     match (in_use, set) {
         (Err(failure), _) => Some(format!("no current context: {}", failure.message)),
-        (Ok(None), Some(set)) => Some(format!("no current context: the environment variable {set} overrides all contexts")),
+        (Ok(None), Some(set)) => {
+            Some(format!("no current context: the environment variable {set} overrides all contexts"))
+        }
         (Ok(None), None) => Some(
             "no current context; create one with `meridian context add`, or select one with `meridian \
              context use`"

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use meridian_connect::target::Target;
 use meridian_sdk::v1::{Deletion, StrayEvents};
 use meridian_sdk::{Admin, ConsumerOptions, Event, Item, Publisher, PublisherOptions};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, near, output};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::target::Target;
-use crate::{human, near, output};
 
 /// After so many events what was published is noted: whoever is interrupted repeats no more than that.
 const NOTED: u64 = 10_000;

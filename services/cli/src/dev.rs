@@ -4,18 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_connect::target::Target;
+use meridian_dev::{DevError, DevOptions, Launcher, NodeError, World};
 use meridian_node::config::{LogFormat, LogSection, WanTable};
-use meridian_node::dev::{DevError, DevOptions, Launcher, NodeError, World};
 use meridian_node::{abort_on_panic, log, serve as serve_node};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
+use meridian_terminal::signals::Signals;
 use meridian_types::RegionName;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::exit::{Exit, Failure, Outcome};
 use crate::node::of_config;
-use crate::signals::Signals;
-use crate::target::Target;
-use crate::{output, serve};
+use crate::serve;
 
 /// How long a world that has just started may take to answer.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -58,14 +59,13 @@ pub struct Args {
     until_stdin_ends: bool,
 }
 
-impl From<DevError> for Failure {
-    fn from(error: DevError) -> Self {
-        let exit = match &error {
-            DevError::Died { .. } | DevError::NotReady { .. } => Exit::Unreachable,
-            _ => Exit::BadInput,
-        };
-        Self { exit, message: error.to_string() }
-    }
+/// Chooses the exit code and the message for `error`.
+pub fn to_failure(error: DevError) -> Failure {
+    let exit = match &error {
+        DevError::Died { .. } | DevError::NotReady { .. } => Exit::Unreachable,
+        _ => Exit::BadInput,
+    };
+    Failure { exit, message: error.to_string() }
 }
 
 /// Runs the command.
@@ -93,7 +93,7 @@ pub async fn run(args: Args) -> Outcome {
         }
     });
     let world = tokio::select! {
-        world = World::start(options, launcher, tell) => world?,
+        world = World::start(options, launcher, tell) => world.map_err(to_failure)?,
         // The nodes end with the world that is dropped here; those of other processes see their stdin end.
         () = stop.cancelled() => return Ok(Exit::Interrupted),
     };

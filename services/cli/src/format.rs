@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 
 use meridian_node::config::NodeConfig;
 use meridian_node::{folder, owner_key};
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
 
 /// `meridian format`.
 #[derive(Debug, clap::Args)]

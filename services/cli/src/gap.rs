@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use meridian_connect::target::Target;
 use meridian_sdk::v1::RegionGap;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, moment, near, output};
 use serde::Serialize;
 
 use crate::answers::{OTHERS_WITHIN, hear, regions_shown};
-use crate::exit::{Exit, Outcome};
-use crate::target::Target;
-use crate::{human, moment, near, output};
 
 /// The commands.
 #[derive(Debug, Subcommand)]

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Command;
-
-use crate::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
 
 /// `meridian manual`.
 #[derive(Debug, clap::Args)]

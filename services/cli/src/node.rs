@@ -9,21 +9,22 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use futures::future::join_all;
+use meridian_connect::names::{Names, NodeArg};
+use meridian_connect::target::{Anywhere, Node, Target};
 use meridian_node::config::NodeConfig;
 use meridian_node::folder;
 use meridian_sdk::v1::unreached_address::Listener;
 use meridian_sdk::v1::{self, AddNodeRequest, GetTopologyResponse, Shard, UnreachedAddress};
+use meridian_terminal::colour::Tone;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::{exit, human, output};
 use meridian_types::NodeId;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::colour::Tone;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::names::{Names, NodeArg};
-use crate::output::Page;
+use crate::settling;
 use crate::settling::Look;
-use crate::target::{Anywhere, Node, Target};
-use crate::{exit, human, output, settling};
 
 /// Node commands.
 #[derive(Debug, Subcommand)]

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use meridian_connect::target::Target;
 use meridian_node::world::{Heard, RegionParts, gather, view};
 use meridian_sdk::v1::{GetWorldResponse, Region, WorldRegion};
 use meridian_sdk::{Admin, SdkError};
-
-use crate::exit::{Exit, Failure, of_client};
-use crate::target::Target;
+use meridian_terminal::exit::{Exit, Failure, of_client};
 
 /// Whom to ask.
 pub struct Overview {

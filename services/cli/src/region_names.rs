@@ -1,10 +1,9 @@
 //! What regions are called, by their numbers in positions and places.
 
+use meridian_ingest::row::Regions;
 use meridian_sdk::Admin;
+use meridian_terminal::exit::Failure;
 use meridian_types::RegionId;
-
-use crate::exit::Failure;
-use crate::row::Regions;
 
 /// All regions of the cluster.
 pub async fn region_names(admin: &Admin) -> Result<Regions, Failure> {

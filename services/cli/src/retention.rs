@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use meridian_connect::target::{Region, Target};
 use meridian_sdk::v1::get_retention_request::WhatIf;
 use meridian_sdk::v1::{GetRetentionResponse, KeptLane, StreamSettings};
 use meridian_sdk::{Admin, SdkError};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, moment, near, output, question};
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp, writer_name};
 use serde::Serialize;
 
 use crate::answers::{OTHERS_WITHIN, hear, regions_shown};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::target::{Region, Target};
-use crate::{consume, human, moment, near, output, question};
+use crate::consume;
 
 /// What stands for no bound in a region's own retention, and how people write it.
 const NO_BOUND: u64 = u64::MAX;

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use meridian_node::config::NodeConfig;
 use meridian_node::{ServeError, abort_on_panic, log, serve};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
 use tokio_util::sync::CancellationToken;
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::signals::Signals;
 
 /// `meridian serve`.
 #[derive(Debug, clap::Args)]

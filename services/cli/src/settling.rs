@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use meridian_sdk::Admin;
 use meridian_sdk::v1::Shard;
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::signals::Signals;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const SAY_EVERY: Duration = Duration::from_secs(5);

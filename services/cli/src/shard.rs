@@ -5,19 +5,20 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures::future::try_join_all;
+use meridian_connect::names::{Names, NodeArg};
+use meridian_connect::target::{Node, Region, Target};
 use meridian_sdk::v1::{self, GetTopologyResponse, ListShardsResponse, Shard, shard::Role};
 use meridian_sdk::{Reason, SdkError};
+use meridian_terminal::colour::Tone;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::{human, near, output};
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, ShardId, ShardNo, writer_name};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::colour::Tone;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::names::{Names, NodeArg};
-use crate::output::Page;
+use crate::settling;
 use crate::settling::Look;
-use crate::target::{Node, Region, Target};
-use crate::{human, near, output, settling};
 
 /// How long a region's nodes may take to hear what was decided.
 const HEARD_WITHIN: Duration = Duration::from_secs(15);

@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use meridian_connect::names::Names;
+use meridian_connect::target::Target;
 use meridian_sdk::v1::{DeleteStreamResponse, Stream, StreamSettings, UnheardNode};
 use meridian_sdk::{Admin, Reason, SdkError};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::{human, output, question};
 use meridian_types::StreamId;
 use serde::Serialize;
 
-use crate::exit::{Exit, Failure, Outcome};
-use crate::names::Names;
-use crate::near::{self, MayBeRefusal as _};
+use crate::deletions;
 use crate::retention::{self, Keep};
-use crate::target::Target;
 use crate::transaction::SkipSetting;
-use crate::{deletions, human, output, question};
 
 /// The permission to change and delete streams.
 const MANAGE: &str = "manage-streams";

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use meridian_connect::target::Target;
 use meridian_sdk::StalledTransactions;
 use meridian_sdk::v1::stalled_transaction::State;
 use meridian_sdk::v1::{SkipTransactionsRequest, StalledTransaction, StreamSettings};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::{human, near, output, question, table};
 use meridian_types::stall_setting::SKIP_STALLED_LABEL;
 use serde::Serialize;
 
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::Page;
 use crate::overview::Overview;
-use crate::table::Column::{Number, Text};
-use crate::target::Target;
-use crate::{human, near, output, question, table};
 
 /// The commands.
 #[derive(Debug, Subcommand)]
@@ -152,7 +152,10 @@ async fn list(args: List) -> Outcome {
         world.regions.iter().filter(|region| named.is_none_or(|name| region.name == name)).collect();
     for region in &regions {
         if !region.unreachable.is_empty() {
-            eprintln!("meridian: cannot list the transactions of region {}: {}", region.name, region.unreachable);
+            eprintln!(
+                "meridian: cannot list the transactions of region {}: {}",
+                region.name, region.unreachable
+            );
             continue;
         }
         let inbound =

@@ -4,18 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use meridian_connect::target::Target;
 use meridian_sdk::LaneExtent;
 use meridian_sdk::verify::{
     Copies, CopyReport, CopyStatus, LaneReport, RegionStatus, RemoteCopy, Report, verify_telling,
 };
+use meridian_terminal::colour::Tone;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::reading::Reading;
+use meridian_terminal::{human, near, output};
 use meridian_types::{Lane, Offset, writer_name};
 use tokio::time::Instant;
-
-use crate::colour::Tone;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::reading::Reading;
-use crate::target::Target;
-use crate::{human, near, output};
 
 const POLL: Duration = Duration::from_millis(500);
 

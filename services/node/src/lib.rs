@@ -1,4 +1,4 @@
-//! Configuration and composition of one node, and of a world of nodes on one machine.
+//! Configuration and composition of one node.
 //!
 //! Flows in: a `node.toml`. Flows out: a running node, or an error that says what to do. Must never decide anything
 //! about data: it only reads settings, starts things, wires them to each other and ends them.
@@ -7,11 +7,9 @@ pub mod certificates;
 pub mod config;
 mod connection_limit;
 mod descriptors;
-pub mod dev;
 mod disk_syncs;
 mod fatal;
 pub mod folder;
-pub mod inspect;
 mod kafka;
 pub mod lock;
 pub mod log;
@@ -19,13 +17,12 @@ mod machine_memory;
 pub mod owner_key;
 mod peer_dialer;
 mod peer_stream;
+pub mod ports;
 mod process;
 mod recent_trouble;
 mod serve;
-mod socket_buffers;
 mod telemetry;
 mod tls;
-pub mod wan;
 
 pub use fatal::abort_on_panic;
 pub use meridian_gateway::{MetricRow, list_metrics, world};

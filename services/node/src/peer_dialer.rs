@@ -23,6 +23,7 @@ use meridian_metadata::{CatalogHandle, NoChannel, PeerChannels};
 use meridian_mirror::{Dialer, NodeIdentity};
 use meridian_tls::{ClientTls, MaybeTlsStream, NodeName, Whom};
 use meridian_types::{NodeId, RegionName};
+use meridian_wan::{WanConnector, WanStream};
 use meridian_wire::v1::peer_service_client::PeerServiceClient;
 use meridian_wire::{HTTP_FRAME, v1};
 use parking_lot::{Mutex, RwLock};
@@ -32,7 +33,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{NodeConfig, WanTable};
 use crate::tls::PeerTls;
-use crate::wan::{WanConnector, WanStream};
 
 /// The timeout of connecting, where no client waits.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);

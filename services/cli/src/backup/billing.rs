@@ -1,15 +1,15 @@
 //! `meridian backup usage` and `meridian backup invoice`: usage and invoices computed from a backup, without a cluster.
 
 use meridian_backup::BackupError;
+use meridian_billing_cli::invoice::form::Form;
+use meridian_billing_cli::invoice::{page, which};
+use meridian_billing_cli::usage::Query;
 use meridian_ledger::{Books, OutOfOrder};
 use meridian_rating::Month;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
 
-use super::{Backups, Where};
-use crate::billing::invoice::form::Form;
-use crate::billing::invoice::{page, which};
-use crate::billing::usage::Query;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
+use super::{Backups, Where, to_failure};
 
 /// `backup usage`.
 #[derive(Debug, clap::Args)]
@@ -55,12 +55,13 @@ async fn books(from: &Backups, number: Option<u64>) -> Result<(Books, Month), Fa
             folded = books.apply(origin, offset, frame);
         }
     })
-    .await?;
+    .await
+    .map_err(to_failure)?;
     folded.map_err(|OutOfOrder { origin, later }| {
-        BackupError::Damaged(format!(
+        to_failure(BackupError::Damaged(format!(
             "the backup's usage frames are out of order ({origin} follows {later}); run `meridian backup \
              verify`, or select another backup with --backup"
-        ))
+        )))
     })?;
     Ok((books, Month::of(made_at)))
 }

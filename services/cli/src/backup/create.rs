@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use meridian_backup::{Created, EventsOf, Place};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, output};
 use serde_json::json;
 
-use super::{Where, Whom, list, rows, say_lacking, telling};
-use crate::exit::{Exit, Outcome};
-use crate::{human, output};
+use super::{Where, Whom, list, rows, say_lacking, telling, to_failure};
 
 /// `backup create`.
 #[derive(Debug, clap::Args)]
@@ -25,11 +25,12 @@ pub struct Args {
 /// Runs the command.
 pub async fn run(args: Args) -> Outcome {
     let client = args.whom.client(args.to.backups.timeout)?;
-    Place::make(&args.to.backups.place)?;
+    Place::make(&args.to.backups.place).map_err(to_failure)?;
     let place = args.to.backups.place()?;
     let made =
         meridian_backup::create(&place, &client, args.full, args.to.backups.timeout, &telling("copied"))
-            .await?;
+            .await
+            .map_err(to_failure)?;
     let Created { number, cluster, streams, unseen, events, new_events, new_bytes, lacking, .. } = made;
     say_lacking(&lacking);
     say(&place, number, &made.deleted, &made.kept_elsewhere, &made.silent);

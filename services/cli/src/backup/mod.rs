@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use meridian_backup::{BackupError, EventsOf, Place, Progress, StoreFault};
+use meridian_connect::target::Anywhere;
 use meridian_sdk::Client;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::human;
+use meridian_terminal::signals::Signals;
 use serde_json::{Value, json};
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::human;
-use crate::signals::Signals;
-use crate::target::Anywhere;
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
 /// So much of what a backup lacks is printed for people.
@@ -98,7 +97,7 @@ struct Where {
 
 impl Backups {
     fn place(&self) -> Result<Place, Failure> {
-        Ok(Place::new(&self.place, self.timeout)?)
+        Place::new(&self.place, self.timeout).map_err(to_failure)
     }
 }
 
@@ -118,20 +117,19 @@ impl Whom {
     }
 }
 
-impl From<BackupError> for Failure {
-    fn from(error: BackupError) -> Self {
-        let exit = match error {
-            BackupError::Client(error) => return error.into(),
-            BackupError::Consume(error) => return error.into(),
-            BackupError::Publish(error) => return error.into(),
-            BackupError::Input(_) => Exit::BadInput,
-            BackupError::Stalled(_) => Exit::Unreachable,
-            BackupError::Damaged(_) => Exit::NotSo,
-            BackupError::Store { fault: StoreFault::Silent, .. } => Exit::Unreachable,
-            BackupError::Store { .. } => Exit::Refused,
-        };
-        Self { exit, message: error.to_string() }
-    }
+/// Chooses the exit code and the message for `error`.
+fn to_failure(error: BackupError) -> Failure {
+    let exit = match error {
+        BackupError::Client(error) => return error.into(),
+        BackupError::Consume(error) => return error.into(),
+        BackupError::Publish(error) => return error.into(),
+        BackupError::Input(_) => Exit::BadInput,
+        BackupError::Stalled(_) => Exit::Unreachable,
+        BackupError::Damaged(_) => Exit::NotSo,
+        BackupError::Store { fault: StoreFault::Silent, .. } => Exit::Unreachable,
+        BackupError::Store { .. } => Exit::Refused,
+    };
+    Failure { exit, message: error.to_string() }
 }
 
 /// Says now and then how far it is.

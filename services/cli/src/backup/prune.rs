@@ -4,12 +4,12 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use meridian_backup::{BackupRow, Keep, Pruning};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::{human, moment, output, question};
 use serde_json::json;
 
-use super::{Where, rows};
-use crate::exit::{Exit, Outcome};
-use crate::output::Page;
-use crate::{human, moment, output, question};
+use super::{Where, rows, to_failure};
 
 /// `backup prune`.
 #[derive(Debug, clap::Args)]
@@ -40,7 +40,7 @@ fn parse_last(text: &str) -> Result<NonZeroUsize, String> {
 pub async fn run(args: Args) -> Outcome {
     let place = args.of.backups.place()?;
     let keep = Keep { last: args.keep_last, within: args.keep_within };
-    let pruning = meridian_backup::prunable(&place, keep).await?;
+    let pruning = meridian_backup::prunable(&place, keep).await.map_err(to_failure)?;
     let removes = !args.dry_run && !pruning.is_empty();
     let asks = removes && !args.yes && question::can_ask();
     if !args.of.json {
@@ -54,7 +54,7 @@ pub async fn run(args: Args) -> Outcome {
         question::heed_no()?;
     }
     if removes {
-        meridian_backup::prune(&pruning).await?;
+        meridian_backup::prune(&pruning).await.map_err(to_failure)?;
     }
     if args.of.json {
         let backups = pruning.backups.iter().map(|backup| {

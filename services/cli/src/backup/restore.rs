@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use meridian_backup::{Finding, InvoiceNumbers, InvoicedThrough, Plan, Restored, State, TermsBack, Wanted};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
-use super::{Where, Whom, say_lacking, telling};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::{human, output, retention, stream};
+use super::{Where, Whom, say_lacking, telling, to_failure};
+use crate::{retention, stream};
 
 const METERED_ANEW: &str = "metering restarts from zero: run `meridian backup usage` and `meridian backup invoices` to see \
      earlier usage and invoices";
@@ -53,7 +54,9 @@ pub async fn run(args: Args) -> Outcome {
         rename: args.rename.map(|name| name.to_string()),
         is_missing_only: args.missing_only,
     };
-    let plan = meridian_backup::plan(&place, &client, &wanted, patience, &telling("checked")).await?;
+    let plan = meridian_backup::plan(&place, &client, &wanted, patience, &telling("checked"))
+        .await
+        .map_err(to_failure)?;
     say_lacking(&plan.lacking);
     if args.dry_run {
         return show(&plan, args.from.json);
@@ -70,7 +73,9 @@ pub async fn run(args: Args) -> Outcome {
             regions.insert(region.clone(), args.whom.anywhere.other_region(region, endpoints, patience)?);
         }
     }
-    let restored = meridian_backup::restore(&plan, &client, &regions, patience, &telling("restored")).await?;
+    let restored = meridian_backup::restore(&plan, &client, &regions, patience, &telling("restored"))
+        .await
+        .map_err(to_failure)?;
     let has_failed = !restored.damaged.is_empty()
         || !restored.too_large.is_empty()
         || !restored.refused.is_empty()

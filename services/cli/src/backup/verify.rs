@@ -1,11 +1,11 @@
 //! `meridian backup verify`.
 
 use meridian_backup::{Finding, Verified};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, output};
 use serde_json::json;
 
-use super::{Where, Whom, say_lacking, telling};
-use crate::exit::{Exit, Outcome};
-use crate::{human, output};
+use super::{Where, Whom, say_lacking, telling, to_failure};
 
 /// `backup verify`.
 #[derive(Debug, clap::Args)]
@@ -28,7 +28,9 @@ pub async fn run(args: Args) -> Outcome {
     let client = args.against_cluster.then(|| args.whom.client(patience)).transpose()?;
     let place = args.from.backups.place()?;
     let told = telling("verified");
-    let verified = meridian_backup::verify(&place, args.backup, client.as_ref(), patience, &told).await?;
+    let verified = meridian_backup::verify(&place, args.backup, client.as_ref(), patience, &told)
+        .await
+        .map_err(to_failure)?;
     let Verified { number, cluster, streams, events, bytes, proven, lacking, is_damaged, findings } =
         verified;
     say_lacking(&lacking);

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use clap_complete::engine::CompletionCandidate;
 use meridian_access::{Permission, Role};
+use meridian_connect::contexts;
+use meridian_connect::settings::variable;
+use meridian_connect::target::Target;
 use meridian_sdk::Client;
 use meridian_sdk::v1::{
     GetTopologyResponse, GroupSummary, Invoice, ListBudgetsRequest, ListInvoicesRequest, ServiceAccount,
 };
-
-use crate::contexts;
-use crate::exit::Failure;
-use crate::settings::variable;
-use crate::target::Target;
+use meridian_terminal::exit::Failure;
 
 /// Nobody waits longer for a press of Tab.
 const ANSWER_WITHIN: Duration = Duration::from_millis(900);

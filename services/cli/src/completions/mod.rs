@@ -6,13 +6,13 @@ mod candidates;
 use clap::{Arg, Command};
 use clap_complete::engine::ArgValueCandidates;
 use clap_complete::env::{CompleteEnv, EnvCompleter, Fish, Zsh};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
 
 use self::candidates::{
     budgets, contexts, groups, invoices, nodes, organisations, permissions, principals, queues, rate_cards,
     regions, roles, streams, tenants,
 };
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
 
 const PROGRAM: &str = "meridian";
 /// Set by the script: the shell that asks.

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use meridian_node::check_certificates;
 use meridian_node::config::NodeConfig;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
 use meridian_tls::TlsError;
 
 use self::keys::{Key, Unset, sections};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output;
 
 /// The width of comments.
 const WIDTH: usize = 100;
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(problems(&file), Vec::<String>::new(), "the files may be on another machine");
         for (name, pem) in [("tls/admin.crt", ""), ("tls/admin.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----")]
         {
-            crate::private_file::replace(&folder.path().join(name), pem).unwrap();
+            meridian_terminal::private_file::replace(&folder.path().join(name), pem).unwrap();
         }
         let found = problems(&file).concat();
         assert!(found.contains("admin listener") && found.contains("admin.key is encrypted"), "{found}");

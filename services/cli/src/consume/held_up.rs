@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use meridian_ingest::row::Regions;
 use meridian_sdk::Client;
 use meridian_types::{Cursor, Lane, Offset};
 
 use crate::region_names::region_names;
-use crate::row::Regions;
 
 /// Most transactions end sooner, and are not worth a word.
 const TELL_AFTER: Duration = Duration::from_secs(2);

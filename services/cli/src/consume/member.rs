@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use meridian_sdk::{GroupConsumer, GroupError, GroupItem, GroupOptions, GroupScope, v1};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{near, output};
 use meridian_types::Cursor;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Args, Goal, Printer, held_up};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::signals::Signals;
 use crate::transaction::reporting_stalls;
-use crate::{near, output};
 
 /// What was printed for so long may come again after a crash.
 const COMMIT_EVERY: Duration = Duration::from_secs(5);

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use meridian_sdk::{Client, SdkError, v1};
-
-use crate::exit::{Exit, Failure};
-use crate::{human, near};
+use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::{human, near};
 
 /// The limits that readers wait for.
 const OF_READERS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];

@@ -2,12 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use meridian_ingest::{Broken, Input, Line, Named, Reading};
 use meridian_sdk::Event;
+use meridian_terminal::exit::Failure;
 use meridian_types::murmur2;
 use tokio::sync::mpsc;
-
-use crate::exit::Failure;
-use crate::input::{Broken, Input, Line, Named, Reading};
 
 /// Where events come from. Each is published in one region; all events of a key in the same one.
 #[derive(Clone, Debug)]

@@ -10,11 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_dev::{DevEvent, DevOptions, World};
 use meridian_node::config::WanTable;
-use meridian_node::dev::{DevEvent, DevOptions, World};
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::verify::{RemoteCopy, verify};
 use meridian_sdk::{Client, ClientOptions};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{human, output};
 use meridian_types::RegionName;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,9 +26,7 @@ use tokio_util::sync::CancellationToken;
 use self::events::Source;
 use self::publish::Publishing;
 use self::screen::Screen;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::signals::Signals;
-use crate::{dev, human, output};
+use crate::dev;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const WAN: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
@@ -178,7 +179,7 @@ impl Demo {
         let at = REGIONS.iter().position(|region| *region == VICTIM).unwrap_or_default();
         let node = format!("{VICTIM}-1");
         publishing.until(PATIENCE, |acked| acked.iter().sum::<u64>() >= total / 2).await?;
-        self.world.kill(&node).await?;
+        self.world.kill(&node).await.map_err(dev::to_failure)?;
         let before = publishing.counts();
         let killed = Instant::now();
         self.screen.say(format!(
@@ -196,8 +197,8 @@ impl Demo {
             human::time(killed.elapsed()),
             human::events(meanwhile)
         ));
-        self.world.start_node(&node).await?;
-        self.world.ready(&node, PATIENCE).await?;
+        self.world.start_node(&node).await.map_err(dev::to_failure)?;
+        self.world.ready(&node, PATIENCE).await.map_err(dev::to_failure)?;
         self.screen.say(format!("{node} is running again"));
         Ok(())
     }
@@ -244,7 +245,9 @@ impl Demo {
             let (held, asked) = (human::events(report.events), human::count(total));
             return Err(Failure {
                 exit: Exit::NotSo,
-                message: format!("the number of stored events ({held}) differs from the number published ({asked})"),
+                message: format!(
+                    "the number of stored events ({held}) differs from the number published ({asked})"
+                ),
             });
         }
         output::line(format_args!(
@@ -289,7 +292,7 @@ async fn start(folder: &Path, screen: &Arc<Screen>) -> Result<World, Failure> {
             }
         }
     });
-    Ok(World::start(options, dev::processes()?, tell).await?)
+    World::start(options, dev::processes()?, tell).await.map_err(dev::to_failure)
 }
 
 fn clients(world: &World) -> Result<Vec<Client>, Failure> {

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use meridian_sdk::{Client, Delivery, PublishError, PublisherOptions};
+use meridian_terminal::exit::{Exit, Failure};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::REGIONS;
 use super::events::{Events, Source};
-use crate::exit::{Exit, Failure};
 
 /// How many events each region has acknowledged.
 pub type Acked = Arc<[AtomicU64]>;

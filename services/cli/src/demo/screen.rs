@@ -4,9 +4,8 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use meridian_terminal::human;
 use parking_lot::Mutex;
-
-use crate::human;
 
 const LINES_EVERY: Duration = Duration::from_secs(2);
 

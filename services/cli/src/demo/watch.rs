@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use meridian_sdk::v1::{Link, link};
 use meridian_sdk::{Client, SdkError};
+use meridian_terminal::human;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::publish::Acked;
 use super::screen::Screen;
-use crate::human;
 
 const EVERY: Duration = Duration::from_millis(500);
 /// A region that is dead must not hold up the picture of the others.

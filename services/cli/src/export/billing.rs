@@ -1,11 +1,11 @@
 //! Rate cards, organisations, budgets and quotas, as resources.
 
+use meridian_billing_cli::quota;
 use meridian_sdk::{Admin, SdkError, v1};
+use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
 
 use super::hcl::{Block, Document, Value};
-use crate::billing::quota;
-use crate::exit::Failure;
 
 /// Adds all of them; or what is of one tenant alone, which is its quota.
 pub(super) async fn add_billing(

@@ -3,11 +3,11 @@
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Group, GroupScope};
 use meridian_sdk::{Admin, Reason, SdkError};
+use meridian_terminal::exit::Failure;
+use meridian_terminal::near::MayBeRefusal as _;
 use meridian_types::TenantName;
 
 use super::hcl::{Block, Document, Value};
-use crate::exit::Failure;
-use crate::near::MayBeRefusal as _;
 
 /// Groups that are looked at at once.
 const LOOKS: usize = 16;

@@ -6,16 +6,16 @@ mod hcl;
 
 use std::time::Duration;
 
+use meridian_connect::target::Anywhere;
 use meridian_sdk::v1::RegionRetention;
 use meridian_sdk::{Admin, SdkError};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, near, output};
 use meridian_types::TenantName;
 
 use self::billing::add_billing;
 use self::groups::add_groups;
 use self::hcl::{Block, Document, Value};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::target::Anywhere;
-use crate::{human, near, output};
 
 /// `meridian export`.
 #[derive(Debug, clap::Args)]

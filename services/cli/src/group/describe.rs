@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use meridian_ingest::row::Regions;
 use meridian_sdk::v1::{Group, GroupMember};
+use meridian_terminal::colour::Tone;
+use meridian_terminal::output::Page;
+use meridian_terminal::{human, moment};
 use meridian_types::{Cursor, Origin};
 use serde::Serialize;
 
 use super::lag::Lag;
 use super::queue::Queue;
 use super::scope_name;
-use crate::colour::Tone;
-use crate::output::Page;
-use crate::row::Regions;
-use crate::{human, moment};
 
 /// So much of a member's random id tells it from the others.
 const SHORT_ID: usize = 8;

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use meridian_sdk::v1::GroupLag;
+use meridian_terminal::human;
 use serde::Serialize;
-
-use crate::human;
 
 /// What was not handled.
 #[derive(Clone, Copy, Debug, Serialize)]

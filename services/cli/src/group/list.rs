@@ -6,18 +6,18 @@ use std::collections::btree_map::Entry;
 use clap::Args;
 use futures::StreamExt as _;
 use futures::stream;
+use meridian_connect::target::Region;
 use meridian_sdk::Reason;
 use meridian_sdk::v1::{GroupScope, GroupSummary};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::{human, moment, output};
 use serde::Serialize;
 
 use super::lag::Lag;
 use super::which::Asked;
 use super::{Kind, scope_name};
 use crate::answers::{OTHERS_WITHIN, hear};
-use crate::exit::{Exit, Outcome};
-use crate::near::{self, MayBeRefusal as _};
-use crate::target::Region;
-use crate::{human, moment, output};
 
 /// Groups that are asked at once how far they are behind.
 const LOOKS: usize = 16;

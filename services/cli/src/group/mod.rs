@@ -11,19 +11,20 @@ mod which;
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{GroupScope, Reason, SdkError, StartFrom, v1};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::{output, question};
 
 use self::describe::Shown;
+use crate::consume::parse_from;
+use crate::region_names::region_names;
+use crate::scope::Scope;
+
 pub use self::list::{List, list};
 pub use self::queue::ShownSettings;
 pub use self::reset::{Reset, reset};
 pub use self::update::{Update, update};
 pub use self::which::{Kind, Which};
-use crate::consume::parse_from;
-use crate::exit::{Exit, Outcome};
-use crate::near::{self, MayBeRefusal as _};
-use crate::region_names::region_names;
-use crate::scope::Scope;
-use crate::{output, question};
 
 /// What is taken for a place in a stream, for help.
 pub const PLACES: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \

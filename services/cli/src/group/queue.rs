@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use meridian_sdk::v1::{QueueCounts, QueueSettings};
+use meridian_terminal::colour::Tone;
+use meridian_terminal::human;
+use meridian_terminal::output::Page;
 use serde::Serialize;
-
-use crate::colour::Tone;
-use crate::human;
-use crate::output::Page;
 
 /// A queue's own part of a group.
 #[derive(Debug, Serialize)]

@@ -3,13 +3,13 @@
 use clap::Args;
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::ResetGroupResponse;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, near, output, question};
 use meridian_types::Cursor;
 use serde::Serialize;
 
 use super::{Kind, PLACES, Which};
 use crate::consume::parse_from;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::{human, near, output, question};
 
 /// `group reset`, `queue reset`.
 #[derive(Debug, Args)]

@@ -1,10 +1,10 @@
 //! `meridian group update`: makes a regional group global, and sets its deletion protection.
 
 use clap::Args;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::near;
 
 use super::{Kind, Which};
-use crate::exit::{Exit, Outcome};
-use crate::near;
 use crate::scope::Scope;
 
 /// `group update`.

@@ -4,11 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::Args;
+use meridian_connect::target::Target;
 use meridian_sdk::{Admin, Client, v1};
-
-use crate::exit::{Exit, Failure};
-use crate::target::Target;
-use crate::{human, near};
+use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::{human, near};
 
 /// Who is asked, and for how long.
 #[derive(Debug, Args)]

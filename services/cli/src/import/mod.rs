@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use meridian_connect::target::Target;
 use meridian_import::{Choice, Import, ImportError, Pattern, Plan, Settings, Skips};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{human, near};
 use meridian_types::StreamName;
 
 use self::report::Report;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::signals::Signals;
-use crate::target::Target;
-use crate::{human, near};
 
 /// From where.
 #[derive(Debug, clap::Subcommand)]
@@ -125,7 +125,8 @@ pub async fn run(Command::Kafka(args): Command) -> Outcome {
 
 /// The import is left in `begun`, to be ended whatever ends this.
 async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Outcome {
-    let settings = Settings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())?;
+    let settings = Settings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
+        .map_err(to_failure)?;
     let client = args.target.region(args.timeout)?;
     let choice = Choice {
         topics: args.topic,
@@ -138,16 +139,16 @@ async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Ou
     };
     let skips =
         Skips { too_large: args.skip_too_large, dropped: args.skip_dropped, only_copies: args.only_copies };
-    let plan = Plan::make(settings, choice, skips, client, args.timeout).await?;
+    let plan = Plan::make(settings, choice, skips, client, args.timeout).await.map_err(to_failure)?;
     plan.remarks().iter().for_each(|remark| eprintln!("meridian: {remark}"));
     if args.dry_run {
         return report::plan(&plan, args.json);
     }
-    let import = begun.insert(Import::begin(plan).await?);
+    let import = begun.insert(Import::begin(plan).await.map_err(to_failure)?);
     loop {
         let next = import.next().await;
         import.remarks().iter().for_each(|remark| eprintln!("meridian: {remark}"));
-        match next? {
+        match next.map_err(to_failure)? {
             Ok(progress) if args.until_caught_up && progress.has_caught_up => return report.end(&progress),
             Ok(progress) => report.progress(progress)?,
             Err(why) => report.trouble(why),
@@ -155,26 +156,25 @@ async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Ou
     }
 }
 
-impl From<ImportError> for Failure {
-    fn from(error: ImportError) -> Self {
-        let (exit, message) = match error {
-            ImportError::Client(error) => return error.into(),
-            ImportError::Consume(error) => return error.into(),
-            ImportError::Publish(error) => return error.into(),
-            ImportError::NoTopic { name, there } => {
-                let near = near::among(&name, there.iter().map(String::as_str));
-                (
-                    Exit::BadInput,
-                    format!(
-                        "topic {name} does not exist in Kafka{near}, or the Kafka user is not authorized \
+/// Chooses the exit code and the message for `error`.
+fn to_failure(error: ImportError) -> Failure {
+    let (exit, message) = match error {
+        ImportError::Client(error) => return error.into(),
+        ImportError::Consume(error) => return error.into(),
+        ImportError::Publish(error) => return error.into(),
+        ImportError::NoTopic { name, there } => {
+            let near = near::among(&name, there.iter().map(String::as_str));
+            (
+                Exit::BadInput,
+                format!(
+                    "topic {name} does not exist in Kafka{near}, or the Kafka user is not authorized \
                          to see the topic"
-                    ),
-                )
-            }
-            ImportError::Input(message) => (Exit::BadInput, message),
-            ImportError::Refused(message) => (Exit::Refused, message),
-            ImportError::Unreachable(message) => (Exit::Unreachable, message),
-        };
-        Self { exit, message }
-    }
+                ),
+            )
+        }
+        ImportError::Input(message) => (Exit::BadInput, message),
+        ImportError::Refused(message) => (Exit::Refused, message),
+        ImportError::Unreachable(message) => (Exit::Unreachable, message),
+    };
+    Failure { exit, message }
 }

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use meridian_import::{GroupRow, GroupState, Phase, Plan, Progress, State, TopicPlan, TopicRow};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use crate::exit::{Exit, Failure, Outcome};
-use crate::{human, output, retention};
+use crate::retention;
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
@@ -240,8 +241,10 @@ pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
         let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
         output::line(format_args!("groups: {groups}"))?;
     }
-    let message = "some topics cannot be copied, so the import would fail without copying anything; skip those topics \
-     with --exclude".to_owned();
+    let message =
+        "some topics cannot be copied, so the import would fail without copying anything; skip those topics \
+     with --exclude"
+            .to_owned();
     if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::NotSo, message }) }
 }
 

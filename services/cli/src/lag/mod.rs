@@ -5,16 +5,16 @@ mod look;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use meridian_connect::target::Target;
 use meridian_sdk::v1::GetWorldResponse;
+use meridian_terminal::colour::Tone;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
 use self::look::{LinkRow, Look, RiskRow, of_world};
-use crate::colour::Tone;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::Page;
 use crate::overview::Overview;
-use crate::target::Target;
-use crate::{human, output};
 
 /// How long one node may take to answer for all, before each is asked.
 const ONE_WITHIN: Duration = Duration::from_secs(2);

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use meridian_connect::names::{Names, NodeArg};
+use meridian_connect::target::Target;
 use meridian_sdk::v1::{GetNodeResponse, NodeUsage};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, moment, output};
 use meridian_types::{Clock as _, NodeId, SystemClock, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::state;
-use crate::exit::{Exit, Outcome};
-use crate::names::{Names, NodeArg};
-use crate::target::Target;
-use crate::{human, moment, output};
 
 /// `node show`.
 #[derive(Debug, Args)]

@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use meridian_connect::target::Target;
+use meridian_ingest::{Broken, Form, Input, Line, Named, Reading};
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{human, near, output};
 use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use self::progress::Progress;
 use self::tally::{Counted, Tally, count};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::input::{Broken, Form, Input, Line, Named, Reading};
-use crate::signals::Signals;
-use crate::target::Target;
-use crate::{human, near, output};
 
 /// What to do where a region takes nothing.
 const ELSEWHERE: &str = "a region accepts events only while a majority of its nodes is running (see `meridian node list`). Start \

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_ingest::Input;
+use meridian_terminal::human;
 
 use super::ELSEWHERE;
 use super::tally::Tally;
-use crate::human;
-use crate::input::Input;
 
 const LINE_EVERY: Duration = Duration::from_secs(5);
 /// After so long it is said why nothing is published.
@@ -65,7 +65,9 @@ impl Progress {
         }
         if let Some(trouble) = trouble.filter(|_| !self.is_advised && self.moved.1.elapsed() >= STANDSTILL) {
             self.is_advised = true;
-            self.say(&format!("the cluster is not acknowledging events ({trouble}); retrying. Note that {ELSEWHERE}"));
+            self.say(&format!(
+                "the cluster is not acknowledging events ({trouble}); retrying. Note that {ELSEWHERE}"
+            ));
         }
         let rate = events as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
         let mut message = format!("{}, {}/s", human::events(events), human::count(rate as u64));

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use meridian_sdk::{Ack, Delivery, PublishError, Stored};
+use meridian_terminal::human;
 use meridian_types::{Lane, Offset};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
-
-use crate::human;
 
 /// An event under way.
 pub struct Counted {
@@ -286,7 +285,10 @@ impl fmt::Display for Summary {
         }
         if self.not_in_regions > 0 {
             let (events, regions) = (human::events(self.not_in_regions), self.regions);
-            write!(f, "; {events} stored in this region, but not confirmed in {regions} regions before the timeout")?;
+            write!(
+                f,
+                "; {events} stored in this region, but not confirmed in {regions} regions before the timeout"
+            )?;
         }
         Ok(())
     }
@@ -317,12 +319,16 @@ mod tests {
             let mut tally = Tally::new().for_regions(asked);
             tally.add((1, 1), 10, ack(0, 1));
             tally.add_regions(2, 0);
-            assert!(!tally.summary("s", Duration::from_secs(1)).to_string().contains("stored in this region"));
+            assert!(
+                !tally.summary("s", Duration::from_secs(1)).to_string().contains("stored in this region")
+            );
             tally.add((2, 2), 10, ack(1, 1));
             tally.add_regions(1, wanted - 1);
             let summary = tally.summary("s", Duration::from_secs(1));
             assert_eq!((summary.events, summary.not_in_regions, summary.regions), (2, 1, wanted));
-            let text = format!("1 event stored in this region, but not confirmed in {wanted} regions before the timeout");
+            let text = format!(
+                "1 event stored in this region, but not confirmed in {wanted} regions before the timeout"
+            );
             assert!(summary.to_string().ends_with(&text), "{summary}");
         }
     }

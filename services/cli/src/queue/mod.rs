@@ -8,14 +8,14 @@ mod work;
 use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, near, output};
 use serde::Serialize;
 
 use self::settings::Wanted;
 use crate::consume::parse_from;
-use crate::exit::{Exit, Outcome};
 use crate::group::{self, Kind, PLACES, ShownSettings, Which};
 use crate::scope::Scope;
-use crate::{human, near, output};
 
 const SCOPE: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
  workers. With `global`, the queue serves workers in all regions and fails over between regions. A \

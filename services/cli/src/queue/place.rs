@@ -3,12 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use meridian_ingest::row::Regions;
+use meridian_terminal::exit::Failure;
+use meridian_terminal::near;
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use serde::Deserialize;
-
-use crate::exit::Failure;
-use crate::near;
-use crate::row::Regions;
 
 /// What is taken, for messages.
 const FORMS: &str =

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use meridian_sdk::v1::QueueSettings;
-
-use crate::human;
+use meridian_terminal::human;
 
 /// What a command line says; what it leaves out stays, or is as usual.
 #[derive(Debug, Default, clap::Args)]

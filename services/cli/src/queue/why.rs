@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
+use meridian_ingest::row::Regions;
 use meridian_sdk::v1::GetQueuedEventResponse;
 use meridian_sdk::v1::get_queued_event_response::State;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, moment, near, output};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
 use super::place::Place;
-use crate::exit::{Exit, Failure, Outcome};
 use crate::group::Which;
 use crate::region_names::region_names;
-use crate::row::Regions;
-use crate::{human, moment, near, output};
 
 /// What is said of a state that came later.
 const NEWER: &str = "the node returned an event state that this version does not recognise; use the same version of \

@@ -12,7 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
+use meridian_ingest::row::{EventRow, Regions};
 use meridian_sdk::{Job, JobError, QueueWorker, SdkError, Stopper, WorkerOptions};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{human, near};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -21,12 +25,8 @@ use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
 use super::place::Place;
-use crate::exit::{Exit, Failure, Outcome};
 use crate::group::Which;
 use crate::region_names::region_names;
-use crate::row::{EventRow, Regions};
-use crate::signals::Signals;
-use crate::{human, near};
 
 /// By this exit code a command says that the event can never be handled: EX_DATAERR of sysexits.h.
 const NEVER: i32 = 65;

@@ -1,10 +1,10 @@
 //! The commands, as clap knows them.
 
 use clap::{Arg, Command};
+use meridian_connect::credentials::WHOM;
+use meridian_terminal::exit;
 
 use super::{head, table};
-use crate::credentials::WHOM;
-use crate::exit;
 
 const ABOUT: &str = "\
 This page lists every command and option; `meridian COMMAND --help` prints the same text. Commands write results to stdout, and

@@ -8,9 +8,9 @@ mod metrics;
 use std::path::PathBuf;
 
 use clap::Command;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
 
 use crate::config;
-use crate::exit::{Exit, Failure, Outcome};
 
 /// `meridian reference`.
 #[derive(Debug, clap::Args)]

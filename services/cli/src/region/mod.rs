@@ -5,10 +5,9 @@ mod restore;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-
-use crate::exit::{Exit, Outcome};
-use crate::human;
-use crate::target::Target;
+use meridian_connect::target::Target;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::human;
 
 /// Region commands.
 #[derive(Debug, Subcommand)]

@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
+use meridian_connect::names::{Names, NodeArg};
+use meridian_connect::target::Anywhere;
 use meridian_sdk::v1::{self, GetLagResponse, GetTopologyResponse, ListShardsResponse};
 use meridian_sdk::{Client, ClientOptions};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, near, output};
 use meridian_types::NodeId;
 use serde::Serialize;
-
-use crate::exit::{Exit, Failure, Outcome};
-use crate::names::{Names, NodeArg};
-use crate::target::Anywhere;
-use crate::{human, near, output};
 
 /// A node that does not answer for so long is taken as silent.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);

@@ -4,13 +4,14 @@ use std::fmt::Write as _;
 
 use anstream::adapter::strip_str;
 use meridian_access::without_secrets;
+use meridian_check::{Facts, NodeFacts, Report};
 use meridian_sdk::v1::{GetNodeResponse, GetTopologyResponse, GetWorldResponse, LogLine};
+use meridian_terminal::moment;
+use meridian_terminal::output::Page;
 use meridian_types::Timestamp;
 use serde_json::{Value, json};
 
-use crate::check::{Facts, NodeFacts, Report};
-use crate::output::Page;
-use crate::{lag, moment, node, shard, top};
+use crate::{lag, node, shard, top};
 
 /// How wide pages for people are: that of a wide terminal.
 const WIDTH: usize = 160;

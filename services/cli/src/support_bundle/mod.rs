@@ -11,14 +11,14 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use meridian_check::gather;
+use meridian_connect::target::Target;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, moment, output};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 use tempfile::NamedTempFile;
 
 use self::stream_names::StreamNames;
-use crate::check::gather;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::target::Target;
-use crate::{human, moment, output};
 
 /// How many lines of its log a node is asked for; none keeps more.
 const LOG_LINES: u32 = 512;

@@ -4,13 +4,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use meridian_check::Facts;
+use meridian_connect::target::Target;
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{Reason, SdkError};
+use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
-
-use crate::check::Facts;
-use crate::exit::Failure;
-use crate::target::Target;
 
 /// In metrics, what stands before and after a stream's name.
 const LABEL: &str = "stream=\"";

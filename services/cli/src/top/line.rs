@@ -1,6 +1,6 @@
 //! A line of text whose parts have colours, and which knows how wide it is without them.
 
-use crate::colour::Tone;
+use meridian_terminal::colour::Tone;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,21 +7,21 @@ mod screen;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use meridian_connect::names::Names;
+use meridian_connect::target::Target;
 use meridian_sdk::v1::{GetTopologyResponse, GetWorldResponse};
+use meridian_terminal::colour::Tone;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::signals::Signals;
+use meridian_terminal::{human, output};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 use self::line::Line;
 use self::page::page;
 use self::screen::{Screen, width_of_stdout};
-use crate::colour::Tone;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::names::Names;
-use crate::output::Page;
 use crate::overview::Overview;
-use crate::signals::Signals;
-use crate::target::Target;
-use crate::{human, output};
 
 /// How often it is drawn.
 const EVERY: Duration = Duration::from_secs(1);

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use meridian_connect::names::Names;
 use meridian_node::world::is_known;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{AtRisk, GetWorldResponse, NodeUsage, Rate, WorldLink, WorldNode, WorldRegion};
+use meridian_terminal::colour::Tone;
+use meridian_terminal::{human, moment};
 
 use super::line::Line;
-use crate::colour::Tone;
-use crate::names::Names;
 use crate::node::state;
-use crate::{human, moment};
 
 /// What is older is said to be so.
 const OLD_MS: u64 = 3_000;

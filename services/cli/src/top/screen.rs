@@ -2,14 +2,14 @@
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 
+use meridian_terminal::exit::Failure;
+use meridian_terminal::output;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
 use tokio::sync::watch;
 
 use super::line::Line;
-use crate::exit::Failure;
-use crate::output;
 
 /// A second screen without a cursor, and back.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";

@@ -7,7 +7,7 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 const PARTS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
 
 /// What lines come from: the crates of this program, by the names that they have in `tracing`, and others'.
-const CRATES: [&str; 23] = [
+const CRATES: &[&str] = &[
     "meridian",
     "meridian_access",
     "meridian_batch",
@@ -29,6 +29,7 @@ const CRATES: [&str; 23] = [
     "meridian_storage",
     "meridian_tls",
     "meridian_types",
+    "meridian_wan",
     "meridian_wire",
     "hyper_util",
 ];
@@ -57,7 +58,7 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
 
 /// The parts of the program that write lines, for people.
 pub fn known_parts() -> String {
-    [&CRATES[..], &PARTS[..]].concat().join(", ")
+    [CRATES, &PARTS[..]].concat().join(", ")
 }
 
 /// Whether this is a level, or `tracing` directives. A lone word that is no level would be taken for a part of the program: all else
@@ -111,19 +112,25 @@ mod tests {
         assert_eq!(unknown_targets("meridan_node"), ["meridan_node"]);
     }
 
-    /// The list is that of the workspace.
     #[test]
-    fn every_crate_that_a_node_is_made_of_is_known() {
-        let services = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        for entry in std::fs::read_dir(services).unwrap() {
-            let manifest = entry.unwrap().path().join("Cargo.toml");
-            let Ok(text) = std::fs::read_to_string(manifest) else { continue };
-            let table: toml::Table = text.parse().unwrap();
-            let name = table["package"]["name"].as_str().unwrap().replace('-', "_");
-            let is_in_no_node = ["meridian_backup", "meridian_cli", "meridian_import", "meridian_sinks"]
-                .contains(&name.as_str());
-            assert!(CRATES.contains(&name.as_str()) || is_in_no_node, "{name}");
+    fn knows_every_crate_of_a_node() {
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let manifest = |dir: &str| -> toml::Table {
+            std::fs::read_to_string(root.join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
+        };
+        let workspace = manifest(".");
+        let (mut pending, mut seen) = (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
+        while let Some(name) = pending.pop() {
+            assert!(CRATES.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
+            let package = manifest(workspace["workspace"]["dependencies"][&name]["path"].as_str().unwrap());
+            let dependencies = package.get("dependencies").and_then(toml::Value::as_table);
+            for dependency in dependencies.into_iter().flat_map(toml::Table::keys) {
+                if dependency.starts_with("meridian-") && seen.insert(dependency.clone()) {
+                    pending.push(dependency.clone());
+                }
+            }
         }
+        assert!(seen.contains("meridian-storage"), "{seen:?}");
     }
 
     #[test]

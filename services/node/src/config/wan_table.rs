@@ -89,7 +89,7 @@ impl WanError {
 pub struct WanTable(pub BTreeMap<String, Span>);
 
 /// Checked and resolved: (smaller name, larger name) → round trip.
-pub(crate) type Resolved = BTreeMap<(RegionName, RegionName), Duration>;
+pub type Resolved = BTreeMap<(RegionName, RegionName), Duration>;
 
 impl WanTable {
     /// Whether nothing is simulated.
@@ -98,7 +98,7 @@ impl WanTable {
     }
 
     /// Which pairs the keys name. Region names may hold a `-`, so the regions decide where a key is split.
-    pub(crate) fn resolve(&self, regions: &[RegionName]) -> Result<Resolved, WanError> {
+    pub fn resolve(&self, regions: &[RegionName]) -> Result<Resolved, WanError> {
         let mut table = Resolved::new();
         for (key, span) in &self.0 {
             let mut pairs = key.match_indices('-').filter_map(|(at, _)| {

@@ -28,7 +28,7 @@ fn program() -> Option<PathBuf> {
 impl Store {
     fn start(weed: &Path, folder: &Path) -> Self {
         // Of the system's own range, a connection made meanwhile could have got one of them.
-        let ports = meridian_node::dev::free_ports(8).unwrap();
+        let ports = meridian_node::ports::free(8).unwrap();
         let key = |name: &str, actions: &str| {
             format!(
                 r#"{{"name":"{name}","credentials":[{{"accessKey":"{name}","secretKey":"secret"}}],"actions":[{actions}]}}"#

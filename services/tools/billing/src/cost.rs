@@ -1,0 +1,138 @@
+//! `meridian cost`: what a month costs, split up.
+
+use meridian_rating::Month;
+use meridian_sdk::v1;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::output::{self, Page};
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::{human, table};
+use serde_json::{Value, json};
+
+use super::asking::{Asked, Name, about};
+use super::words;
+
+/// `meridian cost`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Group by organisation, tenant, stream, region, principal, meter, day, or a label key such as team or project.
+    #[arg(long, visible_alias = "group-by", value_name = "DIMENSION", default_value = "organisation")]
+    by: String,
+    /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
+    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    month: Option<Month>,
+    /// Show only the cost of this organisation.
+    #[arg(long, value_name = "ORGANISATION", aliases = ["org", "organization"])]
+    organisation: Option<String>,
+    /// Print JSON, with amounts as strings.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// Runs the command.
+pub async fn run(args: Args) -> Outcome {
+    let by = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
+    let request = v1::GetCostRequest {
+        month: words::month_asked(args.month),
+        by: by.to_owned(),
+        organisation: args.organisation.unwrap_or_default(),
+        page_size: 10_000,
+        page_token: String::new(),
+    };
+    let admin = args.asked.admin()?;
+    let cost =
+        about(&admin, [Name::Organisation(&request.organisation)], admin.cost(request.clone()).await).await?;
+    if args.json {
+        output::json(&as_json(by, &cost))?;
+    } else {
+        output::text(page(by, &cost).text())?;
+        notes(by, &cost).iter().for_each(|note| eprintln!("{}", human::plain(note)));
+    }
+    Ok(Exit::Ok)
+}
+
+fn page(by: &str, cost: &v1::GetCostResponse) -> Page {
+    let rows = cost.rows.iter().cloned().map(|row| vec![row.key, row.amount, row.currency]);
+    let totals = cost
+        .totals
+        .iter()
+        .map(|(currency, total)| vec!["(total)".to_owned(), total.clone(), currency.clone()]);
+    table::page(&[Text(by), Number("cost"), Text("currency")], rows.chain(totals))
+}
+
+fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
+    let state = if cost.sealed {
+        "final, according to the sealed invoices and credit notes"
+    } else {
+        "provisional, because not all invoices are sealed"
+    };
+    let mut notes = vec![format!("{}: {state}", cost.month)];
+    if cost.rows.is_empty() && cost.totals.is_empty() && cost.left_out.is_empty() {
+        let whose = "only an organisation's owners and the billing role can see its cost";
+        return vec![format!(
+            "cannot show the cost for {}: {whose}. Run `meridian usage` to see tenant usage",
+            cost.month
+        )];
+    }
+    if !cost.rows.is_empty() && cost.rows.iter().all(|row| row.key.is_empty()) {
+        let why = match by {
+            "principal" => {
+                "principals are recorded only when authentication is enabled, and only for ingress, \
+                 egress and requests"
+            }
+            "tenant" | "stream" | "region" | "meter" | "day" => {
+                "minimums, commitments and credits cannot be split this way"
+            }
+            _ if cost.sealed => "a sealed invoice keeps the labels from the time it was sealed",
+            _ => "run `meridian organisation describe` to see the existing labels",
+        };
+        notes.push(format!("cannot group the cost by {by}: {why}"));
+    }
+    notes.extend(cost.left_out.iter().map(|why| format!("not included: {why}")));
+    notes
+}
+
+fn as_json(by: &str, cost: &v1::GetCostResponse) -> Value {
+    let rows =
+        cost.rows.iter().map(|row| json!({ "key": row.key, "currency": row.currency, "amount": row.amount }));
+    json!({
+        "month": cost.month, "by": by, "rows": rows.collect::<Value>(), "totals": cost.totals, "sealed": cost.sealed,
+        "left_out": cost.left_out,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn currencies_are_never_added_and_a_label_that_nobody_has_is_named() {
+        let row = |key: &str, amount: &str, currency: &str| v1::CostRow {
+            key: key.into(),
+            currency: currency.into(),
+            amount: amount.into(),
+        };
+        let mut cost = v1::GetCostResponse {
+            month: "2024-03".into(),
+            rows: vec![row("web", "10.50", "EUR"), row("", "300", "JPY")],
+            totals: [("EUR".to_owned(), "10.50".to_owned()), ("JPY".to_owned(), "300".to_owned())].into(),
+            ..Default::default()
+        };
+        let expected = "\
+TEAM      COST  CURRENCY
+web      10.50  EUR
+-          300  JPY
+(total)  10.50  EUR
+(total)    300  JPY
+";
+        assert_eq!(page("team", &cost).text(), expected);
+        assert_eq!(notes("team", &cost).len(), 1);
+        cost.rows.remove(0);
+        assert!(notes("taem", &cost)[1].contains("cannot group the cost by taem"));
+        assert!(notes("principal", &cost)[1].contains("authentication is enabled"));
+        cost.sealed = true;
+        assert!(notes("team", &cost)[1].contains("keeps the labels"));
+        assert!(notes("team", &v1::GetCostResponse::default())[0].contains("cannot show the cost for"));
+    }
+}

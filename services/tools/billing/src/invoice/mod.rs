@@ -1,0 +1,242 @@
+//! `meridian invoice`: drafts, sealed invoices, and credit notes.
+
+pub mod form;
+pub mod page;
+mod proof;
+pub mod which;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use meridian_rating::Month;
+use meridian_sdk::v1;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, output};
+use serde_json::{Value, json};
+
+use self::form::Form;
+use self::which::Which;
+use super::asking::{Asked, Name, Sure, about, check_listed, failure};
+use super::words;
+
+/// What to do with invoices.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Show an organisation's draft invoice for a month, or the sealed invoice if there is one.
+    Preview(Preview),
+    /// Seal (finalise) the invoices of a month.
+    ///
+    /// A sealed invoice has a number and never changes. Safe to repeat. Exits with code 1 if an organisation could not
+    /// be invoiced.
+    #[command(visible_aliases = ["finalise", "finalize"])]
+    Seal(Seal),
+    /// List the sealed invoices and credit notes you can access, newest first.
+    List(List),
+    /// Show an invoice or a credit note, or export it as HTML, PDF or CSV.
+    Show(Show),
+    /// Issue a credit note for all or part of a sealed invoice. Repeating the command returns the same credit note.
+    Credit(Credit),
+    /// Verify a sealed invoice by recomputing it locally from the stream system/usage. Exits with code 1 if the result
+    /// differs.
+    #[command(visible_alias = "verify")]
+    Replay(proof::Replay),
+    /// Show the pricing steps and usage frames (usage records) behind an invoice line. Exits with code 1 if the sum of
+    /// the frames differs from the line.
+    Explain(proof::Explain),
+}
+
+/// `invoice preview`.
+#[derive(Debug, Args)]
+pub struct Preview {
+    /// Name of the organisation.
+    organisation: String,
+    /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
+    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    month: Option<Month>,
+    /// Preview the invoice that `invoice seal --final` would create, including any unspent part of an active spending
+    /// commitment.
+    #[arg(long = "final")]
+    is_final: bool,
+    #[command(flatten)]
+    form: Form,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `invoice seal`.
+#[derive(Debug, Args)]
+pub struct Seal {
+    /// Organisation to invoice. Default: all organisations that have a rate card.
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    organisation: Option<String>,
+    /// Month in UTC: YYYY-MM, `this` or `last`.
+    #[arg(long, value_name = "MONTH", default_value = "last", value_parser = words::parse_month)]
+    month: Month,
+    /// Seal even if the month has not ended in all regions. The usage recorded so far is billed, and the rest becomes
+    /// an adjustment on the next invoice.
+    #[arg(long)]
+    early: bool,
+    /// Seal the last invoice of an organisation that is leaving. This also bills any unspent part of an active spending
+    /// commitment.
+    #[arg(long = "final", requires = "organisation")]
+    is_final: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    sure: Sure,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `invoice list`.
+#[derive(Debug, Args)]
+pub struct List {
+    /// List only the invoices of this organisation.
+    organisation: Option<String>,
+    /// List only the invoices for this month: YYYY-MM, `this` or `last`.
+    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    month: Option<Month>,
+    /// Print JSON, one object per line.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `invoice show`.
+#[derive(Debug, Args)]
+pub struct Show {
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    form: Form,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `invoice credit`.
+#[derive(Debug, Args)]
+pub struct Credit {
+    #[command(flatten)]
+    which: Which,
+    /// Reason for the credit, printed on the credit note.
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Invoice line number to credit. Default: the whole invoice.
+    #[arg(long, value_name = "LINE", value_parser = clap::value_parser!(u32).range(1..))]
+    line: Option<u32>,
+    /// Amount to credit, such as 12.50. Default: the full amount, minus earlier credit notes.
+    #[arg(long, value_name = "AMOUNT", value_parser = NonEmptyStringValueParser::new())]
+    amount: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    sure: Sure,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Preview(Preview { organisation, month, is_final, form, asked }) => {
+            let (admin, named) = (asked.admin()?, which::of_month(&organisation, month));
+            let exit = if is_final {
+                Box::pin(form.preview_final(&admin, &named)).await?
+            } else {
+                form.hand_out(&admin, &named).await?
+            };
+            // A sealed invoice lacks what came later, and cost knows how much that is.
+            let request = v1::GetCostRequest { organisation, month: named.month, ..Default::default() };
+            let left_out = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
+            left_out.iter().for_each(|why| eprintln!("not included: {}", human::plain(why)));
+            Ok(exit)
+        }
+        Command::Show(Show { which, form, asked }) => form.hand_out(&asked.admin()?, &which.named()).await,
+        Command::Seal(args) => seal(args).await,
+        Command::List(args) => list(args).await,
+        Command::Credit(args) => credit(args).await,
+        Command::Replay(args) => Box::pin(proof::replay(args)).await,
+        Command::Explain(args) => Box::pin(proof::explain(args)).await,
+    }
+}
+
+async fn seal(Seal { organisation, month, early, is_final, json, sure, asked }: Seal) -> Outcome {
+    let admin = asked.admin()?;
+    let whose = organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
+        format!("the {}invoice of {name}", if is_final { "final " } else { "" })
+    });
+    sure.ask(&format!(
+        "seal {whose} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
+    ))?;
+    let organisation = organisation.unwrap_or_default();
+    let mut request =
+        v1::SealInvoicesRequest { organisation: organisation.clone(), early, ..Default::default() };
+    match is_final {
+        true => request.final_month = month.to_string(),
+        false => request.month = month.to_string(),
+    }
+    let done = about(&admin, [Name::Organisation(&organisation)], admin.seal_invoices(request).await).await?;
+    if json {
+        let sealed: Value = done.sealed.iter().map(page::summary_json).collect();
+        output::json(
+            &json!({ "sealed": sealed, "sealed_before": done.sealed_before, "left_out": done.left_out }),
+        )?;
+    } else if !done.sealed.is_empty() {
+        output::text(page::listed(&done.sealed).text())?;
+    }
+    if !done.sealed_before.is_empty() {
+        eprintln!("already sealed: {}", done.sealed_before.join(", "));
+    } else if done.sealed.is_empty() && done.left_out.is_empty() {
+        eprintln!("no organisation needs an invoice for {month}");
+    }
+    done.left_out.iter().for_each(|why| eprintln!("meridian: skipped: {}", human::plain(why)));
+    Ok(if done.left_out.is_empty() { Exit::Ok } else { Exit::NotSo })
+}
+
+async fn list(List { organisation, month, json, asked }: List) -> Outcome {
+    let (admin, organisation) = (asked.admin()?, organisation.unwrap_or_default());
+    let request = v1::ListInvoicesRequest {
+        organisation: organisation.clone(),
+        month: words::month_asked(month),
+        ..Default::default()
+    };
+    let all = admin.list_invoices(request).await.map_err(failure)?;
+    if month.is_none() {
+        check_listed(&admin, &organisation, &all).await?;
+    }
+    match json {
+        true => all.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
+        false => output::text(page::listed(&all).text())?,
+    }
+    Ok(Exit::Ok)
+}
+
+async fn credit(Credit { which, reason, line, amount, json, sure, asked }: Credit) -> Outcome {
+    let admin = asked.admin()?;
+    let invoice = which::sealed(&admin, &which.named()).await?;
+    let how_much = amount
+        .as_ref()
+        .map_or("the remaining amount".to_owned(), |amount| format!("{amount} {}", invoice.currency));
+    let of_line = line.map(|line| format!("line {line} of ")).unwrap_or_default();
+    sure.ask(&format!(
+        "credit {how_much} of {of_line}{}? A credit note cannot be undone.",
+        page::title(&invoice)
+    ))?;
+    let is_rest = amount.is_none();
+    let (amount, line) = (amount.unwrap_or_default(), line.unwrap_or(0));
+    let request = v1::CreateCreditNoteRequest { invoice: invoice.number, amount, line, reason };
+    let made = admin.create_credit_note(request).await.map_err(failure)?;
+    let note = made.credit_note.unwrap_or_default();
+    if !made.created {
+        eprintln!("{} already exists", page::title(&note));
+    } else if line != 0 && is_rest {
+        eprintln!(
+            "credited the remaining amount of line {line} (after earlier credit notes, and at most the \
+             invoice's remaining amount)"
+        );
+    }
+    if json { output::json(&page::summary_json(&note)) } else { output::text(page::listed(&[note]).text()) }?;
+    Ok(Exit::Ok)
+}

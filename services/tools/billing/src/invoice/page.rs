@@ -1,0 +1,237 @@
+//! Invoices as a terminal shows them, and as JSON. Pure.
+
+use meridian_sdk::v1::{self, invoice};
+use meridian_terminal::output::Page;
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::{human, moment, table};
+use serde_json::{Value, json};
+
+use crate::words;
+
+/// `INV-000001`, or that it has no number.
+pub fn title(invoice: &v1::Invoice) -> String {
+    let v1::Invoice { number, organisation, month, .. } = invoice;
+    let what = match invoice.kind() {
+        _ if number.is_empty() && invoice.is_final => "draft final invoice".to_owned(),
+        _ if number.is_empty() => "draft invoice".to_owned(),
+        invoice::Kind::CreditNote => format!("credit note {number}"),
+        _ if invoice.is_final => format!("final invoice {number}"),
+        _ => format!("invoice {number}"),
+    };
+    if number.is_empty() {
+        return human::plain(&format!("{what} for {organisation}, {month}"));
+    }
+    human::plain(&format!("{what} of {organisation} for {month}"))
+}
+
+/// All of one, with its credit notes.
+pub fn whole(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
+    let mut page = Page::default();
+    page.line(title(invoice));
+    let early = if invoice.early { ", before the end of the month" } else { "" };
+    let sealed = (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", moment::text(invoice.sealed_at_ms)));
+    let card = (!invoice.rate_card.is_empty())
+        .then(|| format!("{}, version {}", invoice.rate_card, invoice.rate_card_version));
+    for (name, value) in [
+        ("from:", &invoice.issuer),
+        ("to:", &invoice.display_name),
+        ("corrects:", &invoice.corrects),
+        ("reason:", &invoice.reason),
+        ("rate card:", &card.unwrap_or_default()),
+        ("sealed:", &sealed.unwrap_or_default()),
+        ("digest:", &invoice.digest),
+    ] {
+        if !value.is_empty() {
+            page.line(format_args!("{name:<10} {}", human::plain(value)));
+        }
+    }
+    page.line("");
+    lines(&mut page, &invoice.lines, &invoice.currency);
+    page.line(human::plain(&format!("total: {} {}", invoice.total, invoice.currency)));
+    if !invoice.tenants.is_empty() {
+        page.line("");
+        let rows = invoice
+            .tenants
+            .iter()
+            .map(|row| vec![row.name.clone(), row.amount.clone(), words::labels(&row.labels)]);
+        table::add(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
+    }
+    if !credit_notes.is_empty() {
+        page.line("");
+        let rows = credit_notes
+            .iter()
+            .map(|note| vec![note.number.clone(), note.total.clone(), note.reason.clone()]);
+        table::add(&mut page, &[Text("credit note"), Number(&invoice.currency), Text("reason")], rows);
+    }
+    page
+}
+
+/// Adds a table of lines.
+pub fn lines(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
+    let rows = lines.iter().cloned().map(|line| {
+        vec![
+            line.number.to_string(),
+            line.description,
+            line.first_day,
+            line.last_day,
+            line.quantity,
+            line.unit,
+            line.amount,
+        ]
+    });
+    let columns = [
+        Number("line"),
+        Text("item"),
+        Text("from"),
+        Text("through"),
+        Number("quantity"),
+        Text("unit"),
+        Number(currency),
+    ];
+    table::add(page, &columns, rows);
+}
+
+/// A row for each.
+pub fn listed(invoices: &[v1::Invoice]) -> Page {
+    let rows = invoices.iter().cloned().map(|row| {
+        let sealed = moment::text(row.sealed_at_ms);
+        vec![row.number, row.organisation, row.month, row.total, row.currency, sealed, row.corrects]
+    });
+    let columns = [
+        Text("number"),
+        Text("organisation"),
+        Text("month"),
+        Number("total"),
+        Text("currency"),
+        Text("sealed"),
+        Text("corrects"),
+    ];
+    table::page(&columns, rows)
+}
+
+/// `KIND_CREDIT_NOTE` as `credit_note`.
+fn kind(name: &str) -> String {
+    name.trim_start_matches("KIND_").to_lowercase()
+}
+
+/// What a list has of one.
+pub fn summary_json(invoice: &v1::Invoice) -> Value {
+    json!({
+        "number": invoice.number, "kind": kind(invoice.kind().as_str_name()), "organisation": invoice.organisation,
+        "display_name": invoice.display_name, "issuer": invoice.issuer, "month": invoice.month, "currency": invoice.currency, "total": invoice.total,
+        "rate_card": invoice.rate_card, "rate_card_version": invoice.rate_card_version, "sealed_at_ms": invoice.sealed_at_ms,
+        "early": invoice.early, "final": invoice.is_final, "corrects": invoice.corrects, "reason": invoice.reason, "digest": invoice.digest,
+    })
+}
+
+/// All of one, with its credit notes.
+pub fn whole_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
+    let tenant = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
+    let lane = |lane: &v1::UsageCutLane| json!({ "origin": lane.origin.map(origin_json), "end": lane.end });
+    let mut whole = summary_json(invoice);
+    whole["lines"] = invoice.lines.iter().map(line_json).collect();
+    whole["tenants"] = invoice.tenants.iter().map(tenant).collect();
+    whole["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane).collect();
+    whole["credit_notes"] = credit_notes.iter().map(summary_json).collect();
+    whole
+}
+
+/// Whose lane of system/usage it is.
+pub fn origin_json(origin: v1::Origin) -> Value {
+    json!({ "region": origin.region, "incarnation": origin.incarnation })
+}
+
+/// One line.
+pub fn line_json(line: &v1::InvoiceLine) -> Value {
+    let shares = line.shares.iter().map(
+        |share| json!({ "tenant_id": share.tenant_id, "counted": share.counted, "amount": share.amount }),
+    );
+    json!({
+        "number": line.number, "kind": kind(line.kind().as_str_name()), "description": line.description, "meter": line.meter,
+        "region": line.region, "first_day": line.first_day, "last_day": line.last_day, "quantity": line.quantity, "unit": line.unit,
+        "counted": line.counted, "amount": line.amount,"name": line.name,  "steps": line.steps, "shares": shares.collect::<Value>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_final_invoice_says_so() {
+        let invoice = v1::Invoice { number: "INV-000001".into(), is_final: true, ..draft() };
+        assert!(title(&invoice).starts_with("final invoice INV-000001 "), "{}", title(&invoice));
+        let preview = v1::Invoice { is_final: true, ..draft() };
+        assert!(title(&preview).starts_with("draft final invoice for "), "{}", title(&preview));
+    }
+
+    fn draft() -> v1::Invoice {
+        let line = v1::InvoiceLine {
+            number: 1,
+            kind: v1::invoice_line::Kind::Usage.into(),
+            description: "Ingress".into(),
+            first_day: "2024-03-01".into(),
+            last_day: "2024-03-31".into(),
+            quantity: "1.5".into(),
+            unit: "GiB".into(),
+            amount: "0.15".into(),
+            ..Default::default()
+        };
+        v1::Invoice {
+            kind: invoice::Kind::Invoice.into(),
+            organisation: "acme".into(),
+            display_name: "Acme\u{1b}[31m".into(),
+            month: "2024-03".into(),
+            currency: "EUR".into(),
+            rate_card: "list".into(),
+            rate_card_version: 2,
+            lines: vec![line],
+            total: "0.15".into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_draft_is_not_taken_for_an_invoice() {
+        let expected = r"draft invoice for acme, 2024-03
+to:        Acme\u{1b}[31m
+rate card: list, version 2
+
+LINE  ITEM     FROM        THROUGH     QUANTITY  UNIT   EUR
+   1  Ingress  2024-03-01  2024-03-31       1.5  GiB   0.15
+total: 0.15 EUR
+";
+        assert_eq!(whole(&draft(), &[]).text(), expected);
+    }
+
+    #[test]
+    fn a_sealed_one_has_its_number_and_its_credit_notes() {
+        let sealed = v1::Invoice {
+            number: "INV-000001".into(),
+            sealed_at_ms: 1_709_553_600_000,
+            early: true,
+            ..draft()
+        };
+        let kind = invoice::Kind::CreditNote.into();
+        let notes = [v1::Invoice {
+            number: "CN-000001".into(),
+            kind,
+            total: "-0.05".into(),
+            reason: "a\nb".into(),
+            ..draft()
+        }];
+        let page = whole(&sealed, &notes);
+        for part in [
+            "invoice INV-000001 of acme",
+            "12:00:00Z, before the end of the month",
+            r"CN-000001    -0.05  a\nb",
+        ] {
+            assert!(page.text().contains(part), "{part}: {}", page.text());
+        }
+        let json = whole_json(&sealed, &notes);
+        assert_eq!(
+            [&json["kind"], &json["lines"][0]["kind"], &json["credit_notes"][0]["kind"]],
+            ["invoice", "usage", "credit_note"]
+        );
+    }
+}

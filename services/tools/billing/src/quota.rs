@@ -1,0 +1,358 @@
+//! `meridian quota`: how much a tenant or a principal may use.
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use meridian_sdk::{Admin, v1};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::{self, Page};
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::{human, table};
+use serde_json::{Map, Value, json};
+
+use super::asking::{Asked, IfThere, Name, about, failure, missing};
+
+/// What to do with quotas.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Set limits for a tenant or a principal. Limits that you omit are unchanged. The value `none` removes a limit;
+    /// the value 0 blocks all use.
+    Set(Set),
+    /// List the quotas you can access, with their current usage.
+    List(List),
+    /// Remove all limits of a tenant or a principal.
+    Delete(Delete),
+}
+
+/// Whose quota is meant.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Whose {
+    /// Tenant that the quota applies to. All clients of the tenant's streams share the quota.
+    #[arg(long, value_name = "TENANT", value_parser = NonEmptyStringValueParser::new())]
+    tenant: Option<String>,
+    /// Principal that the quota applies to, across all tenants: user:NAME@example.com or service:NAME.
+    #[arg(long, value_name = "PRINCIPAL", value_parser = NonEmptyStringValueParser::new())]
+    principal: Option<String>,
+}
+
+/// A limit as it is written; none: there is to be none.
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<u64>);
+
+/// The limits that are named.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+struct Limits {
+    /// Maximum bytes published per second in each region, such as 10MiB.
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(a_second(text)))]
+    ingress: Option<Limit>,
+    /// Maximum bytes read per second in each region.
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(a_second(text)))]
+    egress: Option<Limit>,
+    /// Maximum requests per second in each region.
+    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_number(a_second(text)))]
+    requests: Option<Limit>,
+    /// Maximum number of connections in each region.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
+    connections: Option<Limit>,
+    /// Maximum number of streams in the tenant.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
+    streams: Option<Limit>,
+    /// Maximum number of partitions across all of the tenant's streams.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
+    partitions: Option<Limit>,
+    /// Maximum bytes stored for the tenant in each region. Setting this limit enables metering permanently.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    stored: Option<Limit>,
+    /// Maximum bytes that the tenant can mirror between regions per month. Setting this limit enables metering
+    /// permanently.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    mirrored: Option<Limit>,
+}
+
+/// `quota set`.
+#[derive(Debug, Args)]
+pub struct Set {
+    #[command(flatten)]
+    whose: Whose,
+    #[command(flatten)]
+    limits: Limits,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `quota list`.
+#[derive(Debug, Args)]
+pub struct List {
+    /// List only the quota of this tenant.
+    #[arg(long, value_name = "TENANT", conflicts_with = "principal")]
+    tenant: Option<String>,
+    /// List only the quota of this principal.
+    #[arg(long, value_name = "PRINCIPAL")]
+    principal: Option<String>,
+    /// Show the usage in this region. Default: the region of the node that responds.
+    #[arg(long, value_name = "REGION", conflicts_with = "endpoint")]
+    region: Option<String>,
+    /// Print JSON, one object per line.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `quota delete`.
+#[derive(Debug, Args)]
+pub struct Delete {
+    #[command(flatten)]
+    whose: Whose,
+    #[command(flatten)]
+    if_there: IfThere,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+fn a_second(text: &str) -> &str {
+    text.strip_suffix("/s").unwrap_or(text)
+}
+
+fn parse_size(text: &str) -> Result<Limit, String> {
+    if text == "none" {
+        return Ok(Limit(None));
+    }
+    human::parse_bytes(text)
+        .map(|bytes| Limit(Some(bytes)))
+        .map_err(|error| format!("{error}; use none to remove the limit"))
+}
+
+fn parse_number(text: &str) -> Result<Limit, String> {
+    if text == "none" {
+        return Ok(Limit(None));
+    }
+    text.parse()
+        .map(|number| Limit(Some(number)))
+        .map_err(|_| format!("invalid limit {text:?}: expected a whole number, such as 100, or none"))
+}
+
+/// A limit that a quota may have.
+pub struct Field {
+    /// In the gRPC interface, and in Terraform.
+    pub name: &'static str,
+    /// None: it is not limited.
+    pub value: Option<u64>,
+    option: &'static str,
+    shown: fn(u64) -> String,
+}
+
+/// All of them.
+pub fn fields(quota: &v1::Quota) -> [Field; 8] {
+    let field = |name, value, option, shown: fn(u64) -> String| Field { name, value, option, shown };
+    let rate = |bytes| format!("{}/s", human::bytes(bytes));
+    [
+        field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", rate),
+        field("egress_bytes_per_second", quota.egress_bytes_per_second, "egress", rate),
+        field("requests_per_second", quota.requests_per_second, "requests", |count| {
+            format!("{}/s", human::count(count))
+        }),
+        field("connections", quota.connections, "connections", human::count),
+        field("streams", quota.streams, "streams", human::count),
+        field("partitions", quota.partitions, "partitions", human::count),
+        field("stored_bytes", quota.stored_bytes, "stored", human::bytes),
+        field("mirrored_bytes", quota.mirrored_bytes, "mirrored", human::bytes),
+    ]
+}
+
+/// `tenant:shop`, or the principal.
+pub fn holder(quota: &v1::Quota) -> String {
+    if quota.tenant.is_empty() { quota.principal.clone() } else { format!("tenant:{}", quota.tenant) }
+}
+
+impl Whose {
+    fn unlimited(&self) -> v1::Quota {
+        let (tenant, principal) =
+            (self.tenant.clone().unwrap_or_default(), self.principal.clone().unwrap_or_default());
+        v1::Quota { tenant, principal, ..Default::default() }
+    }
+}
+
+impl Limits {
+    fn over(&self, quota: v1::Quota) -> v1::Quota {
+        let or = |named: Option<Limit>, before| named.map_or(before, |limit| limit.0);
+        v1::Quota {
+            ingress_bytes_per_second: or(self.ingress, quota.ingress_bytes_per_second),
+            egress_bytes_per_second: or(self.egress, quota.egress_bytes_per_second),
+            requests_per_second: or(self.requests, quota.requests_per_second),
+            connections: or(self.connections, quota.connections),
+            streams: or(self.streams, quota.streams),
+            partitions: or(self.partitions, quota.partitions),
+            stored_bytes: or(self.stored, quota.stored_bytes),
+            mirrored_bytes: or(self.mirrored, quota.mirrored_bytes),
+            ..quota
+        }
+    }
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Set(args) => set(&args).await?,
+        Command::List(List { tenant, principal, region, json, asked }) => {
+            let admin = region.map_or_else(|| asked.admin(), |region| asked.admin_in(region))?;
+            let found = of(&admin, &Whose { tenant, principal }.unlimited()).await?;
+            match json {
+                true => found.quotas.iter().try_for_each(|row| output::json(&as_json(row, &found.region)))?,
+                false => output::text(listed(&found).text())?,
+            }
+        }
+        Command::Delete(Delete { whose, if_there, asked }) => {
+            let (admin, quota) = (asked.admin()?, whose.unlimited());
+            let whose = holder(&quota);
+            if !lift(&admin, &quota).await? {
+                let all = of(&admin, &v1::Quota::default()).await.map(|all| all.quotas).unwrap_or_default();
+                let others: Vec<String> =
+                    all.iter().filter_map(|row| row.quota.as_ref().map(holder)).collect();
+                return if_there.is_not(missing(&format!("quota of {whose}"), &whose, &others, "quota"));
+            }
+            eprintln!("{}", said(&quota));
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+/// The quota of whom this one names; all, if it names nobody.
+async fn of(admin: &Admin, whose: &v1::Quota) -> Result<v1::ListQuotasResponse, Failure> {
+    let request = v1::ListQuotasRequest {
+        tenant: whose.tenant.clone(),
+        principal: whose.principal.clone(),
+        ..Default::default()
+    };
+    about(admin, [Name::Tenant(&whose.tenant)], admin.list_quotas(request).await).await
+}
+
+async fn lift(admin: &Admin, whose: &v1::Quota) -> Result<bool, Failure> {
+    let request = v1::DeleteQuotaRequest { tenant: whose.tenant.clone(), principal: whose.principal.clone() };
+    admin.delete_quota(request).await.map_err(failure)
+}
+
+async fn set(Set { whose, limits, asked }: &Set) -> Result<(), Failure> {
+    let (admin, unlimited) = (asked.admin()?, whose.unlimited());
+    let before = of(&admin, &unlimited).await?.quotas.into_iter().find_map(|row| row.quota);
+    let quota = limits.over(before.unwrap_or_else(|| unlimited.clone()));
+    let changed = match quota == unlimited {
+        true => lift(&admin, &quota).await?,
+        false => about(&admin, [Name::Tenant(&quota.tenant)], admin.put_quota(quota.clone()).await).await?,
+    };
+    eprintln!("{}{}", if changed { "" } else { "quota unchanged: " }, said(&quota));
+    Ok(())
+}
+
+fn said(quota: &v1::Quota) -> String {
+    let limit = |field: Field| Some(format!("{} {}", field.option, (field.shown)(field.value?)));
+    let limits: Vec<String> = fields(quota).into_iter().filter_map(limit).collect();
+    let whose = human::plain(&holder(quota));
+    if limits.is_empty() {
+        format!("{whose} has no limits")
+    } else {
+        format!("{whose} is limited to {}", limits.join(", "))
+    }
+}
+
+fn listed(found: &v1::ListQuotasResponse) -> Page {
+    let mut rows = Vec::new();
+    for standing in &found.quotas {
+        let Some(quota) = &standing.quota else { continue };
+        for (field, used) in fields(quota).into_iter().zip(fields(&standing.used.clone().unwrap_or_default()))
+        {
+            let Some(limit) = field.value.map(field.shown) else { continue };
+            let state = if standing.reached.iter().any(|name| name == field.name) { "reached" } else { "" };
+            let used = used.value.map(field.shown).unwrap_or_default();
+            rows.push(vec![holder(quota), field.option.to_owned(), limit, used, state.to_owned()]);
+        }
+    }
+    let used = format!("used in {}", found.region);
+    table::page(&[Text("subject"), Text("quota"), Number("limit"), Number(&used), Text("state")], rows)
+}
+
+fn as_json(standing: &v1::QuotaStanding, region: &str) -> Value {
+    let numbers = |quota: &Option<v1::Quota>| -> Map<String, Value> {
+        quota
+            .iter()
+            .flat_map(fields)
+            .filter_map(|field| Some((field.name.to_owned(), field.value?.into())))
+            .collect()
+    };
+    let v1::Quota { tenant, principal, .. } = standing.quota.clone().unwrap_or_default();
+    json!({
+        "tenant": tenant, "principal": principal, "limits": numbers(&standing.quota), "region": region, "used": numbers(&standing.used),
+        "reached": standing.reached,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        set: Set,
+    }
+
+    fn parsed(words: &str) -> Result<Set, clap::Error> {
+        Line::try_parse_from(format!("set {words}").split(' ')).map(|line| line.set)
+    }
+
+    #[test]
+    fn limits_that_are_not_named_stay() {
+        let first = parsed("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
+        let quota = first.limits.over(first.whose.unlimited());
+        assert_eq!(said(&quota), "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0");
+        let quota = parsed("--tenant shop --requests none --stored 1GB").unwrap().limits.over(quota);
+        let limits =
+            [quota.ingress_bytes_per_second, quota.requests_per_second, quota.streams, quota.stored_bytes];
+        assert_eq!(limits, [Some(10 << 20), None, Some(0), Some(1_000_000_000)]);
+    }
+
+    #[test]
+    fn a_quota_is_of_one_and_names_a_limit() {
+        for bad in [
+            "--tenant shop",
+            "--streams 1",
+            "--tenant= --streams 1",
+            "--tenant a --principal user:b --streams 1",
+            "--tenant a --streams 1k",
+            "--tenant a --stored 1GiB/s",
+        ] {
+            assert!(parsed(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn each_limit_has_a_row_with_what_is_used_of_it() {
+        let quota = v1::Quota {
+            principal: "service:etl".into(),
+            egress_bytes_per_second: Some(2048),
+            connections: Some(5),
+            ..Default::default()
+        };
+        let used = v1::Quota { egress_bytes_per_second: Some(2000), ..Default::default() };
+        let standing = v1::QuotaStanding {
+            quota: Some(quota),
+            used: Some(used),
+            reached: vec!["egress_bytes_per_second".into()],
+        };
+        assert_eq!(
+            as_json(&standing, "us")["limits"],
+            json!({ "egress_bytes_per_second": 2048, "connections": 5 })
+        );
+        let found =
+            v1::ListQuotasResponse { quotas: vec![standing], region: "us".into(), ..Default::default() };
+        let expected = "\
+SUBJECT      QUOTA            LIMIT  USED IN US  STATE
+service:etl  egress       2.0 KiB/s   2.0 KiB/s  reached
+service:etl  connections          5           -  -
+";
+        assert_eq!(listed(&found).text(), expected);
+    }
+}

@@ -1,0 +1,230 @@
+//! `meridian usage`: what was used in a month.
+
+use meridian_ledger::Books;
+use meridian_rating::{Meter, Month};
+use meridian_sdk::v1;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::output::{self, Page};
+use meridian_terminal::table::Column::{self, Number, Text};
+use meridian_terminal::{human, moment, table};
+use serde_json::{Map, Value, json};
+
+use super::asking::{Asked, Name, failure};
+use super::words;
+
+/// `meridian usage`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    query: Query,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// Filters and output options of a usage report.
+#[derive(Debug, clap::Args)]
+pub struct Query {
+    /// Comma-separated dimensions to group by. `day` cannot be combined with `stream` or `principal`.
+    #[arg(
+        long,
+        visible_alias = "group-by",
+        value_name = "DIMENSION",
+        value_delimiter = ',',
+        default_value = "tenant"
+    )]
+    by: Vec<By>,
+    /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
+    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    month: Option<Month>,
+    /// Show only the usage of this organisation.
+    #[arg(long, value_name = "ORGANISATION", aliases = ["org", "organization"])]
+    organisation: Option<String>,
+    /// Show only the usage of this tenant.
+    #[arg(long, value_name = "TENANT")]
+    tenant: Option<String>,
+    /// Show only the usage of streams with this name.
+    #[arg(long, value_name = "STREAM")]
+    stream: Option<String>,
+    /// Show only the usage in this region.
+    #[arg(long, value_name = "REGION")]
+    region: Option<String>,
+    /// Print JSON. Quantities are exact and are encoded as strings. The units are bytes, byte-seconds, stream-seconds
+    /// and requests.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum By {
+    #[value(alias = "org", alias = "organization")]
+    Organisation,
+    Tenant,
+    Stream,
+    Region,
+    Principal,
+    Day,
+}
+
+impl By {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Organisation => "organisation",
+            Self::Tenant => "tenant",
+            Self::Stream => "stream",
+            Self::Region => "region",
+            Self::Principal => "principal",
+            Self::Day => "day",
+        }
+    }
+}
+
+impl Query {
+    fn request(&self) -> v1::GetUsageRequest {
+        v1::GetUsageRequest {
+            month: words::month_asked(self.month),
+            by: self.by.iter().map(|by| by.as_str().to_owned()).collect(),
+            organisation: self.organisation.clone().unwrap_or_default(),
+            tenant: self.tenant.clone().unwrap_or_default(),
+            stream: self.stream.clone().unwrap_or_default(),
+            region: self.region.clone().unwrap_or_default(),
+            page_size: 10_000,
+            page_token: String::new(),
+        }
+    }
+
+    /// Prints the usage in books that were computed here. `present` is the default month.
+    pub fn print_from(&self, books: &Books, present: Month) -> Outcome {
+        let (mut request, month) = (self.request(), self.month.unwrap_or(present));
+        let read = |request: &v1::GetUsageRequest| {
+            books.usage(request, month, &|_, _| true).map_err(|error| failure(error.into()))
+        };
+        let mut usage = read(&request)?;
+        while !usage.next_page_token.is_empty() {
+            request.page_token = usage.next_page_token;
+            let page = read(&request)?;
+            usage.rows.extend(page.rows);
+            usage.next_page_token = page.next_page_token;
+        }
+        self.print(&usage)
+    }
+
+    fn print(&self, usage: &v1::GetUsageResponse) -> Outcome {
+        let by: Vec<&str> = self.by.iter().map(|by| by.as_str()).collect();
+        if self.json {
+            output::json(&as_json(&by, usage))?;
+        } else {
+            output::text(page(&by, usage).text())?;
+            eprintln!("{}", how_final(usage));
+        }
+        Ok(Exit::Ok)
+    }
+}
+
+/// Runs the command.
+pub async fn run(args: Args) -> Outcome {
+    let request = args.query.request();
+    let admin = args.asked.admin()?;
+    let usage = admin.usage(request.clone()).await.map_err(failure)?;
+    if usage.rows.is_empty() {
+        // What is gone may have had usage, so a name that is not there is no error.
+        for name in [Name::Organisation(&request.organisation), Name::Tenant(&request.tenant)] {
+            name.note_if_missing(&admin).await;
+        }
+    }
+    args.query.print(&usage)
+}
+
+fn counted(row: &v1::UsageRow, meter: Meter) -> &str {
+    row.counted.get(meter.as_str()).map_or("0", String::as_str)
+}
+
+fn page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
+    let meters = Meter::ALL.map(|meter| Number(meter.as_str()));
+    let columns: Vec<Column<'_>> = by.iter().copied().map(Text).chain(meters).collect();
+    let rows = usage.rows.iter().map(|row| {
+        let used = Meter::ALL.map(|meter| words::quantity(meter.as_str(), counted(row, meter)));
+        row.keys.iter().cloned().chain(used).collect()
+    });
+    let mut page = table::page(&columns, rows);
+    if !usage.adjustments.is_empty() {
+        page.line("\nAdjustments included above (usage recorded after its window was sealed):");
+        let rows = usage.adjustments.iter().cloned().map(|row| {
+            let quantity = words::quantity(&row.meter, &row.counted);
+            vec![moment::text(row.window_ms), row.tenant, row.region, row.meter, quantity, row.reason]
+        });
+        let columns = [
+            Text("window"),
+            Text("tenant"),
+            Text("region"),
+            Text("meter"),
+            Number("adjustment"),
+            Text("reason"),
+        ];
+        table::add(&mut page, &columns, rows);
+    }
+    page
+}
+
+fn how_final(usage: &v1::GetUsageResponse) -> String {
+    let month = human::plain(&usage.month);
+    match usage.sealed_through_ms {
+        0 => format!(
+            "{month}: all figures may still increase, because no usage window is sealed in all regions yet"
+        ),
+        ms if usage.month.parse::<Month>().is_ok_and(|month| month.end().0 <= ms) => {
+            format!("{month}: all usage windows are sealed")
+        }
+        ms => {
+            format!("{month}: sealed through {}; usage after that time may still increase", moment::text(ms))
+        }
+    }
+}
+
+fn as_json(by: &[&str], usage: &v1::GetUsageResponse) -> Value {
+    let rows = usage.rows.iter().map(|row| {
+        let keys = by.iter().copied().zip(row.keys.iter().map(String::as_str));
+        let used = Meter::ALL.map(|meter| (meter.as_str(), counted(row, meter)));
+        keys.chain(used).map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>()
+    });
+    let adjustments = usage.adjustments.iter().map(|row| {
+        json!({
+            "tenant": row.tenant, "region": row.region, "meter": row.meter, "window_ms": row.window_ms, "booked_ms": row.booked_ms,
+            "counted": row.counted, "reason": row.reason,
+        })
+    });
+    json!({
+        "month": usage.month, "sealed_through_ms": usage.sealed_through_ms, "rows": rows.collect::<Value>(),
+        "adjustments": adjustments.collect::<Value>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage() -> v1::GetUsageResponse {
+        let counted = [("ingress", "1536"), ("requests", "340282366920938463463374607431768211455")];
+        let counted = counted.map(|(meter, counted)| (meter.to_owned(), counted.to_owned())).into();
+        let rows = vec![v1::UsageRow { keys: vec!["shop".into(), String::new()], counted }];
+        v1::GetUsageResponse { month: "2024-03".into(), rows, ..Default::default() }
+    }
+
+    #[test]
+    fn people_get_units_and_programs_every_digit() {
+        let by = ["tenant", "principal"];
+        let page = page(&by, &usage());
+        assert!(page.text().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"), "{}", page.text());
+        assert!(page.text().contains("\nshop    -          1.5 KiB     0 B       0 B"), "{}", page.text());
+        let row = &as_json(&by, &usage())["rows"][0];
+        assert_eq!([&row["tenant"], &row["ingress"], &row["egress"]], ["shop", "1536", "0"]);
+        assert_eq!(row["requests"], u128::MAX.to_string());
+    }
+
+    #[test]
+    fn it_is_said_what_may_still_grow() {
+        let said = |sealed_through_ms| how_final(&v1::GetUsageResponse { sealed_through_ms, ..usage() });
+        assert!(said(0).contains("no usage window"));
+        assert!(said(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
+        assert!(said(1_711_929_600_000).contains("all usage windows"));
+    }
+}

@@ -1,0 +1,487 @@
+//! A cluster at which nothing is to be found, and what is found after each change to it.
+
+use std::path::Path;
+
+use meridian_connect::names::Names;
+use meridian_node::config::{ClientMode, NodeConfig, PeerMode, Span};
+use meridian_sdk::v1::world_link::State;
+use meridian_sdk::v1::{
+    Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
+    ListShardsResponse, Node, NodeCondition, NodeUsage, Rate, RegionSample, Shard, UnreachedAddress,
+    WorldLink, WorldRegion,
+};
+
+use super::super::facts::{ClockReading, Facts, NodeFacts, RegionFacts, Silence, Told};
+use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
+use super::super::finding::{Check, Finding, Verdict};
+use super::judge;
+
+const REGIONS: [&str; 3] = ["us", "eu", "ap"];
+const NOW: u64 = 1_800_000_000_000;
+const DAY: u64 = 24 * 3_600_000;
+
+/// As they are after `docs/operate/security.md`, with three nodes in each region.
+fn settings(id: u32, region: &str) -> NodeConfig {
+    let entry = |(number, name): (usize, &&str)| format!("{{ id = {}, name = \"{name}\" }}", number + 1);
+    let regions: Vec<String> = REGIONS.iter().enumerate().map(entry).collect();
+    let text = format!(
+        "[node]\nid = {id}\nregion = \"{region}\"\n[cluster]\nuuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"\n\
+         regions = [{}]\nnodes = [{{ id = {id}, region = \"{region}\", peer = \"https://a:7501\", client = \"https://a:7401\" }}, \
+         {{ id = 101, region = \"us\", peer = \"https://b:1\", client = \"https://b:2\" }}, \
+         {{ id = 102, region = \"eu\", peer = \"https://c:1\", client = \"https://c:2\" }}, \
+         {{ id = 103, region = \"ap\", peer = \"https://d:1\", client = \"https://d:2\" }}]\n\
+         [listen]\nclient = \"0.0.0.0:7401\"\npeer = \"0.0.0.0:7501\"\n\
+         [tls]\nclient_cert = \"a\"\nclient_key = \"b\"\npeer_cert = \"c\"\npeer_key = \"d\"\npeer_ca = \"e\"\n",
+        regions.join(", ")
+    );
+    NodeConfig::parse(Path::new("node.toml"), &text).unwrap()
+}
+
+fn node(id: u32, region: &str) -> NodeFacts {
+    let endpoint = format!("https://{region}-{id}.example:7401");
+    let row = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
+    let usage = NodeUsage {
+        version: "1.2.3".into(),
+        started_at_ms: NOW - DAY,
+        disk_bytes: 100 << 30,
+        disk_free_bytes: 60 << 30,
+        stored_bytes: 40 << 30,
+        full_in_ms: None,
+    };
+    let end = |is_ca, days| CertificateEnd {
+        listener: "client".into(),
+        is_ca,
+        expires_at_ms: NOW + days * DAY,
+        refusal: String::new(),
+    };
+    let condition = NodeCondition {
+        asked_at_ms: NOW,
+        answered_at_ms: NOW,
+        disk_syncs: Some(DiskSyncs { count: 99, median_us: 400, p99_us: 2_000, measured: false }),
+        open_files: Some(300),
+        most_open_files: Some(65_536),
+        memory_bound_bytes: Some(5 << 30),
+        memory_bytes: Some(16 << 30),
+        certificates: vec![end(false, 90), end(true, 900)],
+        max_feature_level: 5,
+        quarantined_frames: 0,
+    };
+    let answer = GetNodeResponse {
+        node: Some(row.clone()),
+        usage: Some(usage),
+        condition: Some(condition),
+        ..GetNodeResponse::default()
+    };
+    let clock = Some(ClockReading { ahead_ms: 700, unsure_ms: 40 });
+    NodeFacts { row, told: Ok(Told { answer, settings: Some(settings(id, region)), clock }) }
+}
+
+/// Three regions of three nodes each, and nothing to be found.
+fn sound() -> Facts {
+    let nodes: Vec<NodeFacts> =
+        (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| node(id, region)).collect();
+    let rows: Vec<Node> = nodes.iter().map(|node| node.row.clone()).collect();
+    let rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
+    let region = |name: &&str| WorldRegion {
+        name: (*name).into(),
+        age_ms: Some(0),
+        published: rate,
+        history: vec![RegionSample { at_ms: NOW, published: rate, at_risk_events: None }],
+        ..WorldRegion::default()
+    };
+    let link = |origin: &str, region: &str| WorldLink {
+        origin: origin.into(),
+        region: region.into(),
+        state: State::Live.into(),
+        link: Some(Link { round_trip_us: Some(80_000), ..Link::default() }),
+        ..WorldLink::default()
+    };
+    let pairs = REGIONS.iter().flat_map(|origin| REGIONS.iter().map(move |region| (origin, region)));
+    let links =
+        pairs.filter(|(origin, region)| origin != region).map(|(origin, region)| link(origin, region));
+    let of_region = |name: &&str| {
+        let own: Vec<u32> = rows.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
+        let shard = Shard { leader: own.first().copied(), members: own, ..Shard::default() };
+        RegionFacts {
+            name: (*name).into(),
+            topology: GetTopologyResponse { replication: 3, ..GetTopologyResponse::default() },
+            shards: ListShardsResponse { shards: vec![shard; 48], ..ListShardsResponse::default() },
+        }
+    };
+    Facts {
+        world: GetWorldResponse {
+            regions: REGIONS.iter().map(region).collect(),
+            links: links.collect(),
+            feature_level: 5,
+            catalog_voters: (1..=9).collect(),
+            ..GetWorldResponse::default()
+        },
+        regions: REGIONS.iter().map(of_region).collect(),
+        names: Names::new(None, &rows),
+        nodes,
+    }
+}
+
+/// A check, how bad it is, the node or region, and what is said.
+type Found = (Check, Verdict, String, String);
+/// The same, with a part of what is said.
+type Expected = (Check, Verdict, &'static str, &'static str);
+/// A change to a sound cluster, and all that is found then.
+type Case = (fn(&mut Facts), &'static [Expected]);
+
+/// What is not fine.
+fn found(facts: &Facts) -> Vec<Found> {
+    let place = |finding: &Finding| match (finding.node, &finding.region) {
+        (Some(node), _) => node.to_string(),
+        (None, region) => region.clone().unwrap_or_default(),
+    };
+    let bad = judge(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
+    bad.map(|finding| (finding.check, finding.verdict, place(&finding), finding.found)).collect()
+}
+
+fn told(facts: &mut Facts, node: usize) -> &mut Told {
+    facts.nodes[node].told.as_mut().unwrap_or_else(|silence| panic!("{silence}"))
+}
+
+fn condition(facts: &mut Facts, node: usize) -> &mut NodeCondition {
+    told(facts, node).answer.condition.as_mut().unwrap()
+}
+
+fn usage(facts: &mut Facts, node: usize) -> &mut NodeUsage {
+    told(facts, node).answer.usage.as_mut().unwrap()
+}
+
+fn set(facts: &mut Facts, node: usize) -> &mut NodeConfig {
+    told(facts, node).settings.as_mut().unwrap()
+}
+
+/// Leaves so many nodes of a region.
+fn shrink(facts: &mut Facts, region: &str, to: usize) {
+    let mut left = to;
+    facts.nodes.retain(|node| {
+        let stays = node.row.region != region || left > 0;
+        left -= usize::from(node.row.region == region && left > 0);
+        stays
+    });
+    let members: Vec<u32> = facts.in_use(region).map(|node| node.row.id).collect();
+    let own = facts.regions.iter_mut().filter(|own| own.name == region);
+    own.flat_map(|own| &mut own.shards.shards).for_each(|shard| shard.members.clone_from(&members));
+    facts.world.catalog_voters = facts.nodes.iter().map(|node| node.row.id).collect();
+}
+
+const CASES: &[Case] = &[
+    (|_| {}, &[]),
+    (
+        |facts| facts.nodes[1].told = Err(Silence::Dead),
+        &[(Check::Nodes, Problem, "2", "the node sends no heartbeats to its region")],
+    ),
+    (
+        |facts| facts.nodes[1].told = Err(Silence::Because("refused".into())),
+        &[(Check::Nodes, Problem, "2", "refused")],
+    ),
+    (|facts| facts.nodes[1].told = Err(Silence::Older), &[(Check::Nodes, Warning, "2", "version 0.1.0")]),
+    (
+        |facts| {
+            facts.world.regions[1].unreachable = "no answer".into();
+            facts.regions.remove(1);
+            let eu = facts.nodes.iter_mut().filter(|node| node.row.region == "eu");
+            eu.for_each(|node| node.told = Err(Silence::OfRegion));
+            facts.world.links.iter_mut().for_each(|link| link.state = State::Unreachable.into());
+            facts.world.links.retain(|link| link.origin == "eu" || link.region == "eu");
+        },
+        &[(Check::Nodes, Problem, "eu", "no answer")],
+    ),
+    (
+        |facts| {
+            let unreached = UnreachedAddress {
+                address: "https://x:1".into(),
+                why: "refused".into(),
+                ..UnreachedAddress::default()
+            };
+            facts.nodes[0].row.unreached.push(unreached);
+        },
+        &[(Check::Nodes, Problem, "1", "unreachable at its advertised address https://x:1")],
+    ),
+    (
+        |facts| told(facts, 1).answer.node.as_mut().unwrap().cut_off = true,
+        &[(Check::Nodes, Problem, "2", "cannot reach a cluster leader")],
+    ),
+    (
+        |facts| facts.regions[0].shards.shards[5].leader = None,
+        &[(Check::Shards, Problem, "us", "1 shard without a leader")],
+    ),
+    (
+        |facts| _ = facts.regions[0].shards.shards[5].members.pop(),
+        &[(Check::Shards, Warning, "us", "1 shard with fewer than 3 replicas")],
+    ),
+    (
+        |facts| facts.world.links[0].state = State::Stalled.into(),
+        &[(Check::Links, Problem, "eu", "no events are arriving from us")],
+    ),
+    (
+        |facts| facts.world.links[0].state = State::Relayed.into(),
+        &[(Check::Links, Warning, "eu", "events from us are relayed through")],
+    ),
+    (
+        |facts| {
+            facts.world.links[0].state = State::CatchingUp.into();
+            let backlog = Backlog { events: 9, oldest_ms: 300_000, ..Backlog::default() };
+            facts.world.links[0].link.as_mut().unwrap().backlog = Some(backlog);
+            // This one comes nearer.
+            facts.world.links[1] =
+                WorldLink { caught_up_in_ms: Some(9), region: "ap".into(), ..facts.world.links[0].clone() };
+        },
+        &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
+    ),
+    (
+        // 32 MiB in each round trip of each of three nodes.
+        |facts| facts.world.regions[0].history[0].published = Some(Rate { events: 1.0, bytes: 1e9 }),
+        &[
+            (
+                Check::Links,
+                Warning,
+                "eu",
+                "round trip 80.0 ms, peak publish rate 953.7 MiB/s in the last hour), but at this latency the link is limited to about 1.2 GiB/s",
+            ),
+            (Check::Links, Warning, "ap", "953.7 MiB/s"),
+        ],
+    ),
+    (
+        |facts| condition(facts, 2).quarantined_frames = 3,
+        &[(Check::Data, Problem, "3", "3 frames damaged and not yet repaired")],
+    ),
+    (|facts| shrink(facts, "us", 2), &[(Check::Quorum, Warning, "us", "two nodes: a majority needs both")]),
+    (|facts| shrink(facts, "us", 1), &[(Check::Quorum, Warning, "us", "one node: if the node goes down")]),
+    (
+        |facts| {
+            shrink(facts, "eu", 0);
+            shrink(facts, "ap", 0);
+            shrink(facts, "us", 1);
+            facts.world.regions.truncate(1);
+            facts.regions.truncate(1);
+            facts.world.links.clear();
+        },
+        &[
+            (Check::Quorum, Problem, "us", "the only replica of all data"),
+            (Check::Quorum, Warning, "", "one region"),
+        ],
+    ),
+    (
+        |facts| {
+            shrink(facts, "ap", 0);
+            facts.world.regions.truncate(2);
+            facts.regions.truncate(2);
+            facts.world.links.retain(|link| link.origin != "ap" && link.region != "ap");
+        },
+        &[(Check::Quorum, Warning, "", "while us or eu is down, no stream can be created")],
+    ),
+    (
+        |facts| {
+            facts.regions[0].topology.replication = 1;
+            facts.regions[1].topology.replication = 2;
+        },
+        &[
+            (Check::Quorum, Problem, "us", "one replica per shard"),
+            (Check::Quorum, Warning, "eu", "two replicas per shard: a majority needs both"),
+        ],
+    ),
+    (
+        |facts| {
+            facts.nodes.push(node(10, "us"));
+            facts.regions[0].topology.replication = 4;
+            facts.regions[0].shards.shards.iter_mut().for_each(|shard| shard.members.push(10));
+        },
+        &[(Check::Quorum, Warning, "us", "4 replicas per shard tolerate no more failures than 3")],
+    ),
+    (
+        |facts| facts.nodes[3].row.endpoint = "https://us-1.example:9000".into(),
+        &[(Check::Quorum, Warning, "us", "share the host us-1.example")],
+    ),
+    (
+        |facts| {
+            condition(facts, 0).disk_syncs.as_mut().unwrap().p99_us = 30_000;
+            condition(facts, 1).disk_syncs.as_mut().unwrap().p99_us = 300_000;
+            condition(facts, 2).disk_syncs = None;
+        },
+        &[
+            (Check::DiskSync, Warning, "1", "30.0 ms at p99; p99 should be below 10.0 ms"),
+            (Check::DiskSync, Problem, "2", "300.0 ms"),
+            (Check::DiskSync, Warning, "3", "could not be measured"),
+        ],
+    ),
+    (
+        |facts| {
+            usage(facts, 0).disk_free_bytes = 15 << 30;
+            usage(facts, 1).disk_free_bytes = 2 << 30;
+            usage(facts, 2).full_in_ms = Some(2 * DAY);
+            usage(facts, 3).full_in_ms = Some(3_600_000);
+            usage(facts, 4).full_in_ms = Some(30 * DAY);
+        },
+        &[
+            (Check::DiskSpace, Warning, "1", "85% full (capacity 100.0 GiB)"),
+            (Check::DiskSpace, Problem, "2", "98%"),
+            (Check::DiskSpace, Warning, "3", "full in 2 d"),
+            (Check::DiskSpace, Problem, "4", "full in 60 min"),
+        ],
+    ),
+    (
+        |facts| {
+            told(facts, 0).clock = Some(ClockReading { ahead_ms: 5_700, unsure_ms: 10 });
+            told(facts, 1).clock = Some(ClockReading { ahead_ms: -100_000, unsure_ms: 10 });
+            // It may be the way there.
+            told(facts, 2).clock = Some(ClockReading { ahead_ms: 2_000, unsure_ms: 600 });
+        },
+        &[
+            (Check::Clocks, Problem, "2", "behind node"),
+            (Check::Clocks, Warning, "1", "clock is 5.0 s ahead of node"),
+        ],
+    ),
+    (
+        |facts| {
+            condition(facts, 0).open_files = Some(60_000);
+            condition(facts, 1).open_files = Some(65_000);
+            condition(facts, 2).memory_bytes = Some(2 << 30);
+        },
+        &[
+            (Check::OpenFiles, Warning, "1", "60,000 of 65,536 allowed files are open"),
+            (Check::OpenFiles, Problem, "2", "65,000"),
+            (Check::Memory, Warning, "3", "up to 5.0 GiB of memory; 2.0 GiB is available"),
+        ],
+    ),
+    (
+        |facts| {
+            condition(facts, 0).certificates[0].expires_at_ms = NOW + 3 * DAY;
+            condition(facts, 1).certificates[1].expires_at_ms = NOW + 3_600_000;
+            condition(facts, 2).certificates[0].expires_at_ms = NOW - DAY;
+        },
+        &[
+            (Check::Certificates, Warning, "1", "the certificate of the client listener expires in 3 d"),
+            (Check::Certificates, Problem, "2", "the CA of the client listener expires in 60 min"),
+            (Check::Certificates, Problem, "3", "expired at "),
+        ],
+    ),
+    (
+        |facts| condition(facts, 0).certificates[0].refusal = "it is revoked".into(),
+        &[(Check::Certificates, Problem, "1", "the client listener is rejected: it is revoked")],
+    ),
+    (
+        |facts| {
+            set(facts, 0).auth.required = false;
+            set(facts, 1).tls.client_mode = Some(ClientMode::Allow);
+            set(facts, 2).tls.peer_mode = Some(PeerMode::Prefer);
+            (set(facts, 3).tls.client_cert, set(facts, 3).tls.peer_cert) = (None, None);
+            set(facts, 4).listen.admin = ([0, 0, 0, 0], 7601).into();
+            set(facts, 5).raft.test_switch = true;
+            told(facts, 6).settings = None;
+        },
+        &[
+            (Check::Access, Problem, "1", "can read, publish and delete everything"),
+            (Check::Access, Warning, "2", "the client listener also accepts plaintext"),
+            (Check::Access, Warning, "3", "the peer listener also accepts plaintext"),
+            (Check::Access, Warning, "4", "events and API keys are sent unencrypted"),
+            (Check::Access, Problem, "4", "anyone who can reach the listener has full access"),
+            (Check::Access, Warning, "5", "the admin listener has no certificate"),
+            (Check::Access, Problem, "6", "raft.test_switch"),
+            (Check::Access, Warning, "7", "cannot check the node's settings"),
+        ],
+    ),
+    (
+        |facts| {
+            usage(facts, 0).version = "1.2.2".into();
+            condition(facts, 0).max_feature_level = 4;
+            facts.world.feature_level = 4;
+        },
+        &[
+            (Check::Versions, Warning, "", "versions differ: 1.2.2 on us-1 (1); 1.2.3 on "),
+            (
+                Check::Versions,
+                Warning,
+                "",
+                "stays at feature level 4 until you upgrade us-1 (1); the other nodes already support level 5",
+            ),
+        ],
+    ),
+    (
+        |facts| {
+            set(facts, 0).placement.replication = 5;
+            set(facts, 1).wan =
+                "[wan]\nus-eu = \"80ms\"".parse::<toml::Table>().unwrap()["wan"].clone().try_into().unwrap();
+            set(facts, 2).raft.election_min = Span::millis(100);
+        },
+        &[
+            (Check::Settings, Warning, "us", "[placement] differs between nodes us-1 (1), us-4 (4)"),
+            (Check::Settings, Problem, "2", "simulated latency between regions"),
+            (
+                Check::Settings,
+                Problem,
+                "3",
+                "raft.election_min is 100ms, but the latency between regions requires at least 200ms",
+            ),
+        ],
+    ),
+    (
+        // What else speaks against production there follows from it, but for what does not work.
+        |facts| {
+            facts.nodes.iter_mut().for_each(|node| node.row.endpoint = "http://127.0.0.1:7401".into());
+            set(facts, 0).auth.required = false;
+            condition(facts, 1).disk_syncs = None;
+            facts.nodes[2].told = Err(Silence::Dead);
+        },
+        &[
+            (Check::Development, Problem, "", "a development cluster"),
+            (Check::Nodes, Problem, "3", "sends no heartbeats to its region"),
+        ],
+    ),
+];
+
+#[test]
+fn who_skips_that_it_is_for_development_is_told_of_all_else() {
+    let mut facts = sound();
+    facts.nodes.iter_mut().for_each(|node| node.row.endpoint = "http://127.0.0.1:7401".into());
+    let checks = |skip: &[Check]| judge(&facts, skip).iter().map(|one| one.check).collect::<Vec<_>>();
+    assert!(!checks(&[]).contains(&Check::Clocks), "it follows from the first");
+    let checked = checks(&[Check::Development]);
+    assert!(checked.contains(&Check::Clocks) && !checked.contains(&Check::Development), "{checked:?}");
+}
+
+#[test]
+fn each_change_is_found_and_nothing_else() {
+    for (number, (change, expected)) in CASES.iter().enumerate() {
+        let mut facts = sound();
+        change(&mut facts);
+        let found = found(&facts);
+        let is_it = |(found, expected): (&Found, &Expected)| {
+            (found.0, found.1, found.2.as_str()) == (expected.0, expected.1, expected.2)
+                && found.3.contains(expected.3)
+        };
+        let is_all = found.len() == expected.len() && found.iter().zip(*expected).all(is_it);
+        assert!(is_all, "case {number}: found {found:#?}\nand not {expected:#?}");
+    }
+}
+
+#[test]
+fn the_manual_has_what_findings_refer_to() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let mut referred = 0;
+    for (change, _) in CASES {
+        let mut facts = sound();
+        change(&mut facts);
+        for finding in judge(&facts, &[]).into_iter().filter(|finding| finding.verdict != Fine) {
+            assert!(!finding.advice.is_empty() && !finding.advice.ends_with('.'), "{finding:?}");
+            let manual = finding.manual.unwrap();
+            let (file, heading) = manual.split_once('#').unwrap_or((manual, ""));
+            let text =
+                std::fs::read_to_string(root.join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
+            let anchor = |line: &str| {
+                let text = line.trim_start_matches('#').trim().to_lowercase();
+                let text: String =
+                    text.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c)).collect();
+                text.replace(' ', "-")
+            };
+            let headings = text.lines().filter(|line| line.starts_with('#'));
+            assert!(heading.is_empty() || headings.map(anchor).any(|there| there == heading), "{manual}");
+            referred += 1;
+        }
+    }
+    assert!(referred > CASES.len());
+}

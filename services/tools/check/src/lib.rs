@@ -1,0 +1,78 @@
+//! `meridian check`: whether production can rely on a cluster.
+//!
+//! Flows in: what each node and region says of itself. Flows out: findings, each with what to do, and an exit code. `judge` alone decides,
+//! from what `gather` has learnt.
+
+mod facts;
+mod finding;
+mod gather;
+mod judge;
+mod page;
+
+use std::time::Duration;
+
+use meridian_connect::names::Names;
+use meridian_connect::target::Target;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::{human, output};
+use serde::Serialize;
+
+use self::finding::{Check, Finding, Verdict};
+
+pub use self::facts::{Facts, NodeFacts};
+pub use self::gather::gather;
+
+/// `meridian check`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Skip these checks. Repeat the flag or separate names with commas.
+    #[arg(long, value_name = "CHECK", value_delimiter = ',')]
+    skip: Vec<Check>,
+    /// Also show the details of checks that passed.
+    #[arg(long)]
+    all: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// How long to wait for a node before reporting it as unreachable.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_time)]
+    timeout: Duration,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// What the checks came to, the worst first.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// That of the worst finding.
+    verdict: Verdict,
+    findings: Vec<Finding>,
+}
+
+impl Report {
+    /// Judges a cluster.
+    pub fn new(facts: &Facts, skip: &[Check]) -> Self {
+        let mut findings = judge::judge(facts, skip);
+        // Those of one verdict stay in the order of the checks.
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
+        Self { verdict, findings }
+    }
+
+    /// For people; `all`: with what is fine, too.
+    pub fn text(&self, names: &Names, all: bool) -> String {
+        page::page(&self.findings, names, all)
+    }
+}
+
+/// Runs the command.
+pub async fn run(args: Args) -> Outcome {
+    let facts = gather(&args.target, args.timeout, 0).await?;
+    let report = Report::new(&facts, &args.skip);
+    if args.json {
+        output::json(&report)?;
+    } else {
+        output::text(&report.text(&facts.names, args.all))?;
+    }
+    Ok(if report.verdict == Verdict::Problem { Exit::NotSo } else { Exit::Ok })
+}

@@ -1,0 +1,172 @@
+//! How a command comes in to a cluster: the CA that the cluster's certificates are of, a certificate of its own, an API key.
+
+use std::path::{Path, PathBuf};
+
+use meridian_sdk::{Client, TlsOptions, api_key_of_environment};
+use meridian_terminal::exit::Failure;
+use serde::{Deserialize, Serialize};
+
+/// What `--help` lists the options under that say whom a command talks to.
+pub const WHOM: &str = "Connection options";
+
+const TLS_CA: &str = "MERIDIAN_TLS_CA";
+const TLS_CERT: &str = "MERIDIAN_TLS_CERT";
+const TLS_KEY: &str = "MERIDIAN_TLS_KEY";
+const API_KEY: &str = "MERIDIAN_API_KEY";
+const API_KEY_FILE: &str = "MERIDIAN_API_KEY_FILE";
+
+/// The files, as options, contexts and a cluster.json name them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[serde(default)]
+pub struct CredentialFiles {
+    /// CA certificate for verifying the nodes. Default: the value of MERIDIAN_TLS_CA, or the system trust store.
+    #[arg(long, value_name = "FILE", help_heading = WHOM)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<PathBuf>,
+    /// Client certificate for mutual TLS (mTLS). Default: the value of MERIDIAN_TLS_CERT.
+    #[arg(long, value_name = "FILE", help_heading = WHOM)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key of the client certificate, if it is in a separate file. Default: the value of MERIDIAN_TLS_KEY.
+    #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = WHOM)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<PathBuf>,
+    /// File that contains your API key. Default: the key in MERIDIAN_API_KEY, or the file named by
+    /// MERIDIAN_API_KEY_FILE.
+    #[arg(long, value_name = "FILE", help_heading = WHOM)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api_key_file: Option<PathBuf>,
+}
+
+impl CredentialFiles {
+    /// The same files, where the paths are relative to a folder.
+    #[must_use]
+    pub fn within(self, folder: &Path) -> Self {
+        let there = |path: Option<PathBuf>| path.map(|path| folder.join(path));
+        Self {
+            tls_ca: there(self.tls_ca),
+            tls_cert: there(self.tls_cert),
+            tls_key: there(self.tls_key),
+            api_key_file: there(self.api_key_file),
+        }
+    }
+
+    /// Whether any of them is of use over TLS alone.
+    pub fn are_for_tls(&self) -> bool {
+        self.tls_ca.is_some() || self.tls_cert.is_some()
+    }
+}
+
+/// What a command shows, and whom it trusts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The files.
+    pub files: CredentialFiles,
+    /// The API key is in a variable itself.
+    key_is_in_environment: bool,
+}
+
+impl From<CredentialFiles> for Credentials {
+    fn from(files: CredentialFiles) -> Self {
+        Self { files, key_is_in_environment: false }
+    }
+}
+
+impl Credentials {
+    /// Those that the environment names.
+    pub fn of_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {
+        let file = |name| variable(name).map(PathBuf::from);
+        let files = CredentialFiles {
+            tls_ca: file(TLS_CA),
+            tls_cert: file(TLS_CERT),
+            tls_key: file(TLS_KEY),
+            api_key_file: file(API_KEY_FILE),
+        };
+        if files.tls_cert.is_none() && files.tls_key.is_some() {
+            return Err(Failure::input(format!(
+                "{TLS_KEY} requires {TLS_CERT}: set both environment variables, or neither"
+            )));
+        }
+        Ok(Self { files, key_is_in_environment: variable(API_KEY).is_some() })
+    }
+
+    /// Whether they say who calls.
+    pub fn name_somebody(&self) -> bool {
+        self.files.tls_cert.is_some() || self.files.api_key_file.is_some() || self.key_is_in_environment
+    }
+
+    /// These, and where they say nothing, the others. Who calls is one thing, by certificate or key: whoever shows the certificate of one
+    /// is not taken for the other, whose key was named before.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        let tls_ca = self.files.tls_ca.clone().or(other.files.tls_ca.clone());
+        let who = if self.name_somebody() { self } else { other };
+        Self { files: CredentialFiles { tls_ca, ..who.files }, ..who }
+    }
+
+    /// Has a client use them.
+    pub fn apply(&self, client: Client) -> Result<Client, Failure> {
+        let bad = |error: &dyn std::fmt::Display| Failure::input(error.to_string());
+        let CredentialFiles { tls_ca, tls_cert, tls_key, api_key_file } = &self.files;
+        let mut tls = TlsOptions::default();
+        if let Some(ca) = tls_ca {
+            tls = tls.with_ca(ca);
+        }
+        if let Some(cert) = tls_cert {
+            tls = tls.with_certificate(cert, tls_key.as_ref().unwrap_or(cert));
+        }
+        let client = match self.files.are_for_tls() {
+            true => client.with_tls(&tls).map_err(|error| bad(&error))?,
+            false => client,
+        };
+        if self.key_is_in_environment {
+            let key = api_key_of_environment().map_err(|error| bad(&error))?;
+            return Ok(key.map_or(client.clone(), |key| client.with_api_key(&key)));
+        }
+        match api_key_file {
+            Some(file) => client.with_api_key_file(file).map_err(|error| bad(&error)),
+            None => Ok(client),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ca(file: &str) -> CredentialFiles {
+        CredentialFiles { tls_ca: Some(file.into()), ..CredentialFiles::default() }
+    }
+
+    #[test]
+    fn whoever_shows_one_identity_does_not_show_another_too() {
+        let owner = CredentialFiles { api_key_file: Some("owner.key".into()), ..ca("ca.crt") };
+        let billing = CredentialFiles { tls_cert: Some("billing.crt".into()), ..CredentialFiles::default() };
+        let found = Credentials::from(billing.clone()).or(owner.clone().into()).files;
+        assert_eq!(found, CredentialFiles { tls_ca: Some("ca.crt".into()), ..billing });
+        assert_eq!(
+            Credentials::from(ca("other")).or(owner.into()).files.api_key_file,
+            Some("owner.key".into())
+        );
+    }
+
+    #[test]
+    fn the_environment_names_files_or_has_the_key_itself() {
+        let of = |set: &[(&str, &str)]| {
+            let variable =
+                |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+            Credentials::of_environment(&variable)
+        };
+        assert!(!of(&[]).unwrap().name_somebody());
+        assert_eq!(of(&[(TLS_CA, "ca.crt")]).unwrap(), ca("ca.crt").into());
+        assert_eq!(of(&[(API_KEY_FILE, "k")]).unwrap().files.api_key_file, Some("k".into()));
+        assert!(of(&[(API_KEY, "mk_…")]).unwrap().name_somebody());
+        assert!(of(&[(TLS_KEY, "k")]).unwrap_err().message.contains(TLS_CERT));
+    }
+
+    #[test]
+    fn paths_are_relative_to_the_file_that_names_them() {
+        assert_eq!(ca("ca.crt").within(Path::new("/w")), ca("/w/ca.crt"));
+        assert_eq!(ca("/a/ca.crt").within(Path::new("/w")), ca("/a/ca.crt"));
+    }
+}

@@ -1,0 +1,187 @@
+//! What nodes are called. The cluster knows them by numbers; people know them by the names in `cluster.json`, by those of the
+//! machines that they run on, or else by region and number, as `us-1`.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use meridian_sdk::v1;
+use meridian_terminal::exit::Failure;
+use meridian_terminal::near;
+use meridian_types::NodeId;
+
+use crate::cluster_file::ClusterFile;
+
+/// A node as people name it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeArg {
+    /// By its number.
+    Id(NodeId),
+    /// By its name.
+    Name(String),
+}
+
+impl FromStr for NodeArg {
+    type Err = Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Infallible> {
+        Ok(text.parse().map_or_else(|_| Self::Name(text.to_owned()), |id| Self::Id(NodeId(id))))
+    }
+}
+
+/// The names of a cluster's nodes, by number. Some have none.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Names(BTreeMap<u32, Option<String>>);
+
+impl Names {
+    /// The file's names go before those of machines.
+    pub fn new(file: Option<&ClusterFile>, nodes: &[v1::Node]) -> Self {
+        let mut names: BTreeMap<u32, Option<String>> =
+            nodes.iter().map(|node| (node.id, machine(node, nodes))).collect();
+        for node in nodes.iter().filter(|node| !is_local(&node.endpoint)) {
+            let name = Some(format!("{}-{}", node.region, node.id));
+            if names[&node.id].is_none() && !names.values().any(|taken| *taken == name) {
+                names.insert(node.id, name);
+            }
+        }
+        let entries = file.into_iter().flat_map(|file| &file.regions).flat_map(|region| &region.nodes);
+        for (id, name) in entries.filter_map(|node| Some((node.id?, node.name.clone()?))) {
+            names.insert(id, Some(name));
+        }
+        Self(names)
+    }
+
+    /// A node's name.
+    pub fn get(&self, node: u32) -> Option<&str> {
+        self.0.get(&node)?.as_deref()
+    }
+
+    /// `us-1 (3)`, or `3` where it has no name.
+    pub fn both(&self, node: u32) -> String {
+        self.get(node).map_or_else(|| node.to_string(), |name| format!("{name} ({node})"))
+    }
+
+    /// Several in a row.
+    pub fn list(&self, nodes: &[u32]) -> String {
+        if nodes.is_empty() {
+            return "none".to_owned();
+        }
+        nodes.iter().map(|node| self.both(*node)).collect::<Vec<_>>().join(", ")
+    }
+
+    /// All of them.
+    pub fn all(&self) -> String {
+        self.list(&self.0.keys().copied().collect::<Vec<_>>())
+    }
+
+    /// The node that is meant.
+    pub fn id(&self, node: &NodeArg) -> Result<NodeId, Failure> {
+        let name = match node {
+            NodeArg::Id(id) => return Ok(*id),
+            NodeArg::Name(name) => name,
+        };
+        let mut found = self.0.iter().filter(|(_, known)| known.as_ref() == Some(name));
+        match (found.next(), found.next()) {
+            (Some((id, _)), None) => Ok(NodeId(*id)),
+            (Some(_), Some(_)) => Err(Failure::input(format!(
+                "several nodes are named {name:?}; specify one by its ID: {}",
+                self.all()
+            ))),
+            (None, _) => {
+                let like = near::among(name, self.0.values().flatten().map(String::as_str));
+                Err(Failure::input(format!(
+                    "node {name:?} does not exist{like}; available nodes: {}",
+                    self.all()
+                )))
+            }
+        }
+    }
+}
+
+/// The name of the machine that a node runs on, as short as it is without a second one of that name.
+fn machine(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
+    let full = host(&node.endpoint)?;
+    let short = full.split('.').next().unwrap_or(full);
+    let is_unique = |name: &str, of: fn(&str) -> &str| {
+        nodes.iter().filter_map(|other| host(&other.endpoint)).filter(|other| of(other) == name).count() == 1
+    };
+    let name = if is_unique(short, |host| host.split('.').next().unwrap_or(host)) {
+        short
+    } else if is_unique(full, |host| host) {
+        full
+    } else {
+        return None;
+    };
+    // Numbers are ids.
+    name.parse::<u32>().is_err().then(|| name.to_owned())
+}
+
+/// The host of an endpoint, if it has a name.
+fn host(endpoint: &str) -> Option<&str> {
+    let host = host_or_address(endpoint);
+    (host.parse::<IpAddr>().is_err() && !["localhost", ""].contains(&host)).then_some(host)
+}
+
+/// Whether it is of a world on one machine: `dev` calls its nodes otherwise, and only its `cluster.json` knows how.
+pub fn is_local(endpoint: &str) -> bool {
+    let host = host_or_address(endpoint);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// The host of an endpoint, by whatever it is named.
+pub fn host_or_address(endpoint: &str) -> &str {
+    let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
+    let host = rest.rsplit_once(':').map_or(rest, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u32, endpoint: &str) -> v1::Node {
+        v1::Node { id, region: "us".into(), endpoint: endpoint.to_owned(), ..v1::Node::default() }
+    }
+
+    fn id(names: &Names, arg: &str) -> Result<NodeId, String> {
+        names.id(&arg.parse().unwrap()).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn a_node_is_found_by_its_name_in_the_file_and_by_its_number() {
+        let file: ClusterFile = serde_json::from_str(
+            r#"{"regions":[{"name":"eu","nodes":[{"id":4,"name":"eu-1","endpoint":"http://127.0.0.1:1"},
+            {"endpoint":"http://127.0.0.1:2"}]}]}"#,
+        )
+        .unwrap();
+        let nodes = [node(4, "http://127.0.0.1:1"), node(5, "http://127.0.0.1:2")];
+        let names = Names::new(Some(&file), &nodes);
+        assert_eq!(names.all(), "eu-1 (4), 5");
+        assert_eq!((id(&names, "eu-1"), id(&names, "4")), (Ok(NodeId(4)), Ok(NodeId(4))));
+        assert_eq!(id(&names, "9"), Ok(NodeId(9)), "the cluster says what it thinks of that");
+        assert!(id(&names, "eu-4").unwrap_err().contains("available nodes: eu-1 (4), 5"));
+    }
+
+    #[test]
+    fn machines_are_called_by_as_little_as_tells_them_apart() {
+        let nodes = [
+            node(1, "http://a.us.example:7401"),
+            node(2, "http://b.us.example:7401"),
+            node(3, "http://b.eu.example:7401"),
+            node(4, "http://both.example:7401"),
+            node(5, "http://both.example:7402"),
+            node(6, "http://10.0.0.6:7401"),
+            node(7, "http://[2001:db8::7]:7401"),
+            node(8, "http://8.eu.example:7401"),
+            node(9, "http://[::1]:7401"),
+            node(10, "http://127.0.0.1:7401"),
+            node(11, "http://us-6.example:7401"),
+        ];
+        let names = Names::new(None, &nodes);
+        let called: Vec<&str> = (1..=11).map(|id| names.get(id).unwrap_or("-")).collect();
+        let machines = ["a", "b.us.example", "b.eu.example"];
+        assert_eq!(called[..3], machines);
+        assert_eq!(called[3..], ["us-4", "us-5", "-", "us-7", "us-8", "-", "-", "us-6"]);
+    }
+}

@@ -1,0 +1,419 @@
+//! The region, or all of them, that a command talks to, as clients.
+
+use std::path::{Path, PathBuf};
+use std::sync::Once;
+use std::time::Duration;
+
+use meridian_sdk::v1::GetTopologyResponse;
+use meridian_sdk::{Admin, Client, ClientOptions};
+use meridian_terminal::exit::{Failure, advise_strangers};
+use meridian_terminal::human;
+use meridian_types::{NodeId, TenantName};
+
+use crate::cluster_file::RegionEntry;
+use crate::contexts::ContextName;
+use crate::credentials::{CredentialFiles, WHOM};
+use crate::names::{Names, NodeArg};
+use crate::settings::{Options, Settings, Whom, variable};
+
+/// How often it is looked whether nodes are silent, and after how many such looks in a row that is told.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const SILENT_LOOKS: u32 = 4;
+
+/// Says that an API key may go where others can read it.
+const PLAIN_KEY: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
+/// Whether that was said.
+static WARNED: Once = Once::new();
+
+/// Where the nodes are.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Target {
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Where the nodes are, for what any of them can do.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Anywhere {
+    /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.
+    #[arg(long, value_name = "FILE", conflicts_with = "endpoint", help_heading = WHOM)]
+    cluster: Option<PathBuf>,
+    /// Node to connect to: https://HOST:PORT or http://HOST:PORT. To list several nodes, separate them with commas or
+    /// repeat the option. Default: the value of MERIDIAN_ENDPOINT.
+    #[arg(long, value_name = "URL", value_delimiter = ',', help_heading = WHOM)]
+    endpoint: Vec<String>,
+    /// Context (saved connection settings) to use for the options that you omit. Default: the value of
+    /// MERIDIAN_CONTEXT, or the current context (see `meridian context`).
+    #[arg(long, value_name = "CONTEXT", help_heading = WHOM)]
+    context: Option<ContextName>,
+    #[command(flatten)]
+    credentials: CredentialFiles,
+}
+
+impl Anywhere {
+    /// A client of the nodes that were named; where none were, of those behind these endpoints.
+    pub fn client(&self, or: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+        let mut target = self.target();
+        if target.settings()?.whom == Whom::Nobody {
+            target.options.endpoint = or;
+        }
+        target.any(retry_for)
+    }
+
+    /// A client of the nodes that were named, for a tenant's streams.
+    pub fn client_of(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
+        let mut target = self.target();
+        target.options.tenant = Some(tenant);
+        target.any(retry_for)
+    }
+
+    /// Every region, for a tenant's streams.
+    pub async fn regions_of(&self, tenant: TenantName, retry_for: Duration) -> Result<Vec<Region>, Failure> {
+        let mut target = self.target();
+        target.options.tenant = Some(tenant);
+        target.all(retry_for).await
+    }
+
+    /// A client of one region, for the streams of all tenants in turn.
+    pub fn region(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
+        let mut target = self.target();
+        target.options.region = region;
+        target.options.tenant = Some(TenantName::default());
+        target.region(retry_for)
+    }
+
+    /// A client of another region than the one that was named: at its endpoints in the cluster file, or else at the advertised ones.
+    pub fn other_region(
+        &self,
+        name: &str,
+        advertised: Vec<String>,
+        retry_for: Duration,
+    ) -> Result<Client, Failure> {
+        let settings = self.target().in_tenant(TenantName::default()).settings()?;
+        let endpoints = match &settings.whom {
+            Whom::Cluster(file) => file.region(name).ok().map(|region| region.endpoints()),
+            _ => None,
+        };
+        client(&settings, endpoints.unwrap_or(advertised), retry_for)
+    }
+
+    /// A client of one region, for a tenant's streams.
+    pub fn region_of(
+        &self,
+        tenant: TenantName,
+        region: String,
+        retry_for: Duration,
+    ) -> Result<Client, Failure> {
+        let mut target = self.target().in_tenant(tenant);
+        target.options.region = Some(region);
+        target.region(retry_for)
+    }
+
+    /// What nodes are called.
+    pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
+        self.target().names(topology)
+    }
+
+    fn target(&self) -> Target {
+        let Self { cluster, endpoint, context, credentials } = self.clone();
+        Target { options: Options { cluster, endpoint, context, credentials, ..Options::default() } }
+    }
+}
+
+/// A region to talk to.
+pub struct Region {
+    /// Its name.
+    pub name: String,
+    /// What its nodes are asked by.
+    pub admin: Admin,
+}
+
+/// A node that was named, with its region.
+pub struct Node {
+    /// Its id.
+    pub id: NodeId,
+    /// The region that it is in.
+    pub region: Region,
+    /// What it and the others are called.
+    pub names: Names,
+}
+
+impl Target {
+    /// What a command line says that is still being written.
+    pub fn of_words(words: &[String]) -> Self {
+        // Nobody is to be disturbed there.
+        WARNED.call_once(|| {});
+        let said = |option: &str| {
+            let at = words.iter().rposition(|word| {
+                word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
+            })?;
+            let value = words[at].split_once('=').map(|(_, value)| value.to_owned());
+            value.or_else(|| words.get(at + 1).cloned()).filter(|value| !value.is_empty())
+        };
+        let file = |option| said(option).map(PathBuf::from);
+        let endpoint = said("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
+        let options = Options {
+            cluster: file("--cluster"),
+            region: None,
+            endpoint: endpoint.unwrap_or_default(),
+            context: said("--context").and_then(|name| name.parse().ok()),
+            tenant: said("--tenant").and_then(|name| TenantName::new(name).ok()),
+            credentials: CredentialFiles {
+                tls_ca: file("--tls-ca"),
+                tls_cert: file("--tls-cert"),
+                tls_key: file("--tls-key"),
+                api_key_file: file("--api-key-file"),
+            },
+        };
+        Self { options }
+    }
+
+    /// The same cluster, and the streams of another tenant.
+    #[must_use]
+    pub fn in_tenant(&self, tenant: TenantName) -> Self {
+        Self { options: Options { tenant: Some(tenant), ..self.options.clone() } }
+    }
+
+    /// What `--cluster FILE` alone says.
+    pub fn of_file(cluster: &Path) -> Self {
+        Self { options: Options { cluster: Some(cluster.to_owned()), ..Options::default() } }
+    }
+
+    fn settings(&self) -> Result<Settings, Failure> {
+        Settings::of(&self.options)
+    }
+
+    /// The one region that events go to or come from.
+    pub fn region(&self, retry_for: Duration) -> Result<Client, Failure> {
+        let settings = self.settings()?;
+        let endpoints = match (&settings.whom, &settings.region) {
+            (Whom::Nobody, _) => return Err(nobody()),
+            (Whom::Nodes(nodes), _) => nodes.clone(),
+            (Whom::Cluster(file), Some(name)) => file.region(name)?.endpoints(),
+            (Whom::Cluster(file), None) => match &file.regions[..] {
+                [only] => only.endpoints(),
+                _ => {
+                    let names = file.names();
+                    return Err(Failure::input(format!(
+                        "no region specified: add --region with one of: {names}"
+                    )));
+                }
+            },
+        };
+        client(&settings, endpoints, retry_for)
+    }
+
+    /// The region that the command line names.
+    pub fn region_named(&self) -> Option<&str> {
+        self.options.region.as_deref()
+    }
+
+    /// Whether a `cluster.json` says where each region is: so each can be asked from here.
+    pub fn knows_all(&self) -> Result<bool, Failure> {
+        Ok(matches!(self.settings()?.whom, Whom::Cluster(_)))
+    }
+
+    /// Any region, for what is the same in all: the one that was named, or all nodes of all.
+    pub fn any(&self, retry_for: Duration) -> Result<Client, Failure> {
+        let settings = self.settings()?;
+        match &settings.whom {
+            Whom::Cluster(file) if settings.region.is_none() => {
+                let all = file.regions.iter().flat_map(|region| region.endpoints()).collect();
+                client(&settings, all, retry_for)
+            }
+            _ => self.region(retry_for),
+        }
+    }
+
+    /// The region that was named, or the endpoint's; every region of the file if none was.
+    pub async fn named_or_all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
+        let settings = self.settings()?;
+        match &settings.whom {
+            Whom::Cluster(_) if settings.region.is_none() => self.all(retry_for).await,
+            _ => {
+                let admin = self.region(retry_for)?.admin();
+                let name = admin.topology().await?.region;
+                Ok(vec![Region { name, admin }])
+            }
+        }
+    }
+
+    /// What nodes are called, of those that a node knows.
+    pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
+        let whom = self.settings()?.whom;
+        let file = if let Whom::Cluster(file) = &whom { Some(file) } else { None };
+        Ok(Names::new(file, &topology.nodes))
+    }
+
+    /// The node that is meant, with the region that it is in, wherever the question is asked; for an id that nobody knows the
+    /// region that was named, which says what it thinks of that.
+    pub async fn node(&self, node: &NodeArg, retry_for: Duration) -> Result<Node, Failure> {
+        let topology = self.any(retry_for)?.admin().topology().await?;
+        let names = self.names(&topology)?;
+        let id = names.id(node)?;
+        if let Some(row) = topology.nodes.iter().find(|row| row.id == id.0) {
+            let regions = self.all(retry_for).await?;
+            if let Some(region) = regions.into_iter().find(|region| region.name == row.region) {
+                return Ok(Node { id, region, names });
+            }
+        }
+        let settings = self.settings()?;
+        if matches!(settings.whom, Whom::Cluster(_)) && settings.region.is_none() {
+            return Err(Failure::input(format!(
+                "node {id} does not exist in this cluster; available nodes: {} (for a removed node, \
+                 specify --region)",
+                names.all()
+            )));
+        }
+        let admin = self.region(retry_for)?.admin();
+        let name = admin.topology().await?.region;
+        Ok(Node { id, region: Region { name, admin }, names })
+    }
+
+    /// Every region: of the file, or as the node behind the endpoint knows them, and by way of that.
+    pub async fn all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
+        let settings = self.settings()?;
+        let file = match &settings.whom {
+            Whom::Nobody => return Err(nobody()),
+            Whom::Cluster(file) => file,
+            Whom::Nodes(nodes) => {
+                let (admin, regions) = behind(client(&settings, nodes.clone(), retry_for)?).await?;
+                let region = |(name, nodes)| Region { name, admin: admin.at(nodes) };
+                return Ok(regions.into_iter().map(region).collect());
+            }
+        };
+        let region = |region: &RegionEntry| {
+            let admin = client(&settings, region.endpoints(), retry_for)?.admin();
+            Ok(Region { name: region.name.clone(), admin })
+        };
+        file.regions.iter().map(region).collect()
+    }
+
+    /// Every region, and each of its nodes for itself.
+    pub async fn nodes(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
+        let settings = self.settings()?;
+        let file = match &settings.whom {
+            Whom::Nobody => return Err(nobody()),
+            Whom::Cluster(file) => file,
+            Whom::Nodes(nodes) => {
+                let (admin, regions) = behind(client(&settings, nodes.clone(), retry_for)?).await?;
+                let alone = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
+                return Ok(regions.into_iter().map(|(name, nodes)| (name, alone(nodes))).collect());
+            }
+        };
+        let alone = |endpoint| {
+            let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
+            Ok(connect(&settings, vec![endpoint], options)?.admin())
+        };
+        let region = |region: &RegionEntry| {
+            let nodes = region.endpoints().into_iter().map(alone).collect::<Result<_, Failure>>()?;
+            Ok((region.name.clone(), nodes))
+        };
+        file.regions.iter().map(region).collect()
+    }
+}
+
+fn nobody() -> Failure {
+    Failure::input(
+        "no cluster specified: add --cluster DIR/cluster.json (and --region NAME) or --endpoint \
+         https://HOST:PORT, set MERIDIAN_CLUSTER or MERIDIAN_ENDPOINT, or create a context with \
+         `meridian context add`",
+    )
+}
+
+/// The nodes of each region, as the one that a client talks to knows them; and the way to ask them.
+async fn behind(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
+    let admin = client.admin();
+    let topology = admin.topology().await?;
+    let regions = topology.regions.iter().map(|region| {
+        let nodes = topology.nodes.iter().filter(|node| node.region == region.name);
+        let mut nodes: Vec<NodeId> = nodes.map(|node| NodeId(node.id)).collect();
+        // Whoever has just answered is there.
+        nodes.sort_by_key(|node| node.0 != topology.node);
+        (region.name.clone(), nodes)
+    });
+    let regions: Vec<_> = regions.collect();
+    match regions.iter().find(|(_, nodes)| nodes.is_empty()) {
+        Some((name, _)) => {
+            Err(Failure::input(format!("the topology lists no nodes in region {name}; use --cluster")))
+        }
+        None => Ok((admin, regions)),
+    }
+}
+
+fn client(settings: &Settings, endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+    connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
+}
+
+/// A client that says on stderr why it waits, whenever its nodes have been silent for a while: scripts count on being served after a
+/// restart, and people are to hear at once of an address at which nobody listens.
+fn connect(settings: &Settings, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
+    if let Some(name) = &settings.left_out {
+        advise_strangers(format!(
+            "context {name} was ignored, including its credentials and CA, because you specified the \
+             cluster directly. If the context is for the same cluster, add --context {name}"
+        ));
+    }
+    let retry_for = human::time(options.retry_for);
+    let options = ClientOptions { tenant: settings.tenant.clone().unwrap_or_default(), ..options };
+    let client = settings.credentials.apply(Client::connect(endpoints, options)?)?;
+    warn_of_plain_key(&client);
+    // Who shows nothing was granted nothing, and need not ask.
+    let is_own = settings.tenant.is_none() && settings.credentials.name_somebody();
+    let client = if is_own { client.in_own_tenant() } else { client };
+    let asked = client.clone();
+    tokio::spawn(async move {
+        let (mut looks, mut said) = (0, String::new());
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let Some(trouble) = asked.trouble() else {
+                looks = 0;
+                continue;
+            };
+            looks += 1;
+            if looks == SILENT_LOOKS {
+                let what = match asked.refusal() {
+                    Some(why) => format!("request not completed yet ({why})"),
+                    None => format!("no response from {} yet ({trouble})", asked.endpoints()),
+                };
+                // A node may answer other questions meanwhile: that is no news.
+                if what != said {
+                    eprintln!("meridian: {what}; retrying for up to {retry_for} in total");
+                    said = what;
+                }
+            }
+        }
+    });
+    Ok(client)
+}
+
+/// An API key without TLS can be read by everybody on its way.
+fn warn_of_plain_key(client: &Client) {
+    let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| variable(PLAIN_KEY).is_none()) else {
+        return;
+    };
+    WARNED.call_once(|| {
+        eprintln!(
+            "meridian: warning: your API key is sent to {endpoint} unencrypted and can be intercepted; \
+             use https://, or set {PLAIN_KEY}=1 if the network is trusted"
+        );
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_that_is_still_written_says_whom_it_is_for() {
+        let of = |line: &str| {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            let Options { cluster, endpoint, .. } = Target::of_words(&words).options;
+            (cluster, endpoint)
+        };
+        assert_eq!(of("meridian consume --cluster c.json --region"), (Some("c.json".into()), vec![]));
+        assert_eq!(of("meridian consume --endpoint=a:1,b:1 x"), (None, vec!["a:1".into(), "b:1".into()]));
+        assert_eq!(of("meridian consume --cluster "), (None, vec![]));
+        assert_eq!(of("meridian node list"), (None, vec![]));
+    }
+}

@@ -1,0 +1,491 @@
+//! A world's plan: what its folder remembers from the first run on.
+
+use std::path::{Path, PathBuf};
+
+use meridian_files::{Readers, replace};
+use meridian_node::config::{
+    AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MOST_NODES, NodeConfig, NodeEntry,
+    NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection, WanTable,
+};
+use meridian_node::folder;
+use meridian_node::ports;
+use meridian_types::limits::DEFAULT_SHARDS;
+use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
+use serde::{Deserialize, Serialize};
+
+use super::error::io;
+use super::{DevError, DevOptions, security};
+
+const FILE: &str = "dev.json";
+/// How far a node's peer and admin ports are from its client port, with a base port.
+const PEER_PORTS: u16 = 100;
+const ADMIN_PORTS: u16 = 200;
+const KAFKA_PORTS: u16 = 300;
+const DEFAULT_REGIONS: [&str; 3] = ["us", "eu", "ap"];
+
+/// The whole plan, as in `dev.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Plan {
+    /// Names the cluster.
+    pub cluster: ClusterUuid,
+    /// The regions.
+    pub regions: Vec<PlannedRegion>,
+    /// The nodes.
+    pub nodes: Vec<PlannedNode>,
+    /// Simulated round trips.
+    pub wan: WanTable,
+    /// Whether it is encrypted, and asks who calls.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secure: bool,
+    /// Whether every node's folder was formatted. From then on an unformatted folder is a lost disk.
+    formatted: bool,
+}
+
+/// A world that can be started.
+pub(super) struct LaidOut {
+    /// With the nodes that there are now.
+    pub plan: Plan,
+    /// Of each of them.
+    pub configs: Vec<NodeConfig>,
+    /// The certificate of a CA that was made in the place of one that is gone.
+    pub new_authority: Option<PathBuf>,
+}
+
+/// A region of the plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlannedRegion {
+    /// Its number.
+    pub id: RegionId,
+    /// Its name.
+    pub name: RegionName,
+    /// Its shards.
+    pub shards: u16,
+}
+
+/// A node of the plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlannedNode {
+    /// Its number.
+    pub id: NodeId,
+    /// Its folder's name, as in `us-1`.
+    pub name: String,
+    /// Its region.
+    pub region: RegionName,
+    /// Where it listens for clients.
+    pub client_port: u16,
+    /// Where it listens for peers.
+    pub peer_port: u16,
+    /// Where it listens for operators.
+    pub admin_port: u16,
+    /// Where it listens for clients of Kafka, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kafka_port: Option<u16>,
+}
+
+impl PlannedNode {
+    /// What operators dial.
+    pub fn admin(&self) -> String {
+        url(self.admin_port)
+    }
+
+    /// Its folder in the world's.
+    pub fn folder(&self, world: &Path) -> PathBuf {
+        world.join(&self.name)
+    }
+
+    /// Its configuration file.
+    pub fn config_file(&self, world: &Path) -> PathBuf {
+        self.folder(world).join("node.toml")
+    }
+
+    /// Its log.
+    pub fn log_file(&self, world: &Path) -> PathBuf {
+        self.folder(world).join("log")
+    }
+
+    /// What clients of Kafka dial; none: it does not listen for them.
+    pub fn kafka(&self) -> Option<String> {
+        self.kafka_port.map(|port| format!("127.0.0.1:{port}"))
+    }
+
+    fn ports(&self) -> Vec<(&'static str, u16)> {
+        let always = [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
+        always.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
+    }
+}
+
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+impl Plan {
+    /// The plan that the folder remembers, with the round trips now asked for; or a new one. The folder must be locked.
+    ///
+    /// # Errors
+    /// The folder holds another world than is asked for, or what is asked for cannot be.
+    pub(super) fn of(options: &DevOptions) -> Result<Self, DevError> {
+        let file = options.data.join(FILE);
+        let mut plan = match std::fs::read(&file) {
+            Ok(text) => {
+                let plan: Self = serde_json::from_slice(&text)
+                    .map_err(|error| DevError::Plan { file: file.clone(), reason: error.to_string() })?;
+                plan.check_asked(options)?;
+                plan
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self::new(options)?,
+            Err(error) => return Err(io(&file)(error)),
+        };
+        if let Some(wan) = &options.wan {
+            plan.wan.clone_from(wan);
+        }
+        plan.secure |= options.secure;
+        if options.kafka {
+            plan.listen_for_kafka(options.base_port)?;
+        }
+        let regions: Vec<_> = plan.regions.iter().map(|r| r.name.clone()).collect();
+        plan.wan.resolve(&regions)?;
+        Ok(plan)
+    }
+
+    fn new(options: &DevOptions) -> Result<Self, DevError> {
+        let names = match &options.regions {
+            Some(names) => names.clone(),
+            None => DEFAULT_REGIONS
+                .into_iter()
+                .map(RegionName::new)
+                .collect::<Result<_, _>>()
+                .map_err(|error| DevError::Regions(error.to_string()))?,
+        };
+        if names.is_empty() {
+            return Err(DevError::Regions("expected at least one region".to_owned()));
+        }
+        if let Some((i, name)) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
+            return Err(DevError::Regions(format!("{name} is listed twice (again at position {})", i + 1)));
+        }
+        let nodes = options.nodes.unwrap_or(1);
+        let (each, regions) = (nodes as usize, names.len());
+        if !(1..=MOST_NODES).contains(&each.saturating_mul(regions)) {
+            return Err(DevError::Nodes { nodes, regions });
+        }
+        let mut plan = Self {
+            cluster: ClusterUuid(uuid::Uuid::new_v4()),
+            regions: Vec::new(),
+            nodes: Vec::new(),
+            wan: WanTable::default(),
+            secure: false,
+            formatted: false,
+        };
+        let ports = choose_ports(options.base_port, each * regions)?;
+        for ((region, name), ports) in (1u16..).zip(names).zip(ports.chunks_exact(each)) {
+            for (number, &[client, peer, admin]) in (1..).zip(ports) {
+                plan.nodes.push(PlannedNode {
+                    // Unique over all regions.
+                    id: NodeId(plan.nodes.len() as u32 + 1),
+                    name: format!("{name}-{number}"),
+                    region: name.clone(),
+                    client_port: client,
+                    peer_port: peer,
+                    admin_port: admin,
+                    kafka_port: None,
+                });
+            }
+            plan.regions.push(PlannedRegion { id: RegionId(region), name, shards: DEFAULT_SHARDS });
+        }
+        Ok(plan)
+    }
+
+    /// Gives a port for clients of Kafka to each node that has none.
+    fn listen_for_kafka(&mut self, base: Option<u16>) -> Result<(), DevError> {
+        let nodes = self.nodes.len();
+        let ports: Vec<u16> = match base {
+            Some(base) => {
+                let first = u32::from(base) + u32::from(KAFKA_PORTS);
+                let ports = (first..).take(nodes).map(u16::try_from).collect::<Result<_, _>>();
+                ports.map_err(|_| DevError::BasePort { base, nodes, last: first + nodes as u32 - 1 })?
+            }
+            None => {
+                // Nobody listens yet on those that the plan has, and they may be found again.
+                let taken: Vec<u16> =
+                    self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
+                let count = nodes + taken.len();
+                let free = ports::free(count).ok_or(DevError::NoFreePorts(count))?;
+                free.into_iter().filter(|port| !taken.contains(port)).collect()
+            }
+        };
+        for (node, port) in self.nodes.iter_mut().zip(ports) {
+            node.kafka_port.get_or_insert(port);
+        }
+        Ok(())
+    }
+
+    /// What is asked for again must be what is there.
+    fn check_asked(&self, options: &DevOptions) -> Result<(), DevError> {
+        let list = |names: &mut dyn Iterator<Item = &RegionName>| {
+            names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
+        };
+        let kept = list(&mut self.regions.iter().map(|r| &r.name));
+        if let Some(asked) = &options.regions {
+            let asked = list(&mut asked.iter());
+            if asked != kept {
+                return Err(DevError::OtherRegions { folder: options.data.clone(), kept, asked });
+            }
+        }
+        if let Some(asked) = options.nodes {
+            for PlannedRegion { name, .. } in &self.regions {
+                let kept = self.nodes_of(name).count();
+                if kept != asked as usize {
+                    let (folder, region) = (options.data.clone(), name.clone());
+                    return Err(DevError::OtherNodes { folder, region, kept, asked });
+                }
+            }
+        }
+        match (options.base_port, self.nodes.first()) {
+            (Some(asked), Some(first)) if first.client_port != asked => {
+                Err(DevError::OtherPorts { folder: options.data.clone(), kept: first.client_port, asked })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// What clients dial.
+    pub fn endpoint(&self, node: &PlannedNode) -> String {
+        let scheme = if self.secure { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{}", node.client_port)
+    }
+
+    /// A region's nodes.
+    pub(super) fn nodes_of(&self, region: &RegionName) -> impl Iterator<Item = &PlannedNode> {
+        self.nodes.iter().filter(move |node| node.region == *region)
+    }
+
+    /// The regions that stand still when one of their nodes does, although they have more than one.
+    pub(super) fn none_may_fail(&self) -> impl Iterator<Item = &RegionName> {
+        self.regions.iter().map(|region| &region.name).filter(|name| self.nodes_of(name).count() == 2)
+    }
+
+    /// Remembers the plan, writes each node's configuration, formats folders that are new.
+    ///
+    /// # Errors
+    /// A configuration was changed by hand until it fits no more, or a formatted folder was lost.
+    pub(super) fn lay_out(mut self, world: &Path) -> Result<LaidOut, DevError> {
+        let gone = |node: &PlannedNode| folder::is_removed(&node.folder(world));
+        let mut present =
+            Self { nodes: self.nodes.iter().filter(|node| !gone(node)).cloned().collect(), ..self.clone() };
+        let added = present.added(world);
+        present.nodes.extend(added.iter().map(|(node, _)| node.clone()));
+        present.check_ports()?;
+        // First of all: ports and uuid must be the same again even if this is cut short.
+        self.save(world)?;
+        let planned = self.nodes.iter().filter(|node| !gone(node));
+        let mut configs = planned.map(|node| self.configure(node, world)).collect::<Result<Vec<_>, _>>()?;
+        if !self.formatted {
+            for config in &configs {
+                if !folder::is_formatted(config)? {
+                    // One owner's key is enough, and that is the world's.
+                    folder::format(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
+                }
+            }
+        }
+        let new_authority =
+            if self.secure { security::lay_out(world, &configs, !self.formatted)? } else { None };
+        if !self.formatted {
+            self.formatted = true;
+            self.save(world)?;
+        }
+        for config in &configs {
+            // A folder that was formatted once and is empty now is refused here, before anything is started.
+            drop(folder::Folder::take(config)?);
+        }
+        configs.extend(added.into_iter().map(|(_, config)| config));
+        present.formatted = true;
+        Ok(LaidOut { plan: present, configs, new_authority })
+    }
+
+    /// Nodes that were added to the cluster by hand, with their folders beside the others'. One that runs is left to whoever
+    /// started it.
+    fn added(&self, world: &Path) -> Vec<(PlannedNode, NodeConfig)> {
+        let Ok(entries) = std::fs::read_dir(world) else { return Vec::new() };
+        let mut names: Vec<String> =
+            entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+        names.sort();
+        let known = |name: &String| self.nodes.iter().any(|node| node.name == *name);
+        let added = names.into_iter().filter(|name| !known(name)).filter_map(|name| {
+            let config = NodeConfig::load(&world.join(&name).join("node.toml")).ok()?;
+            let node = PlannedNode {
+                id: config.node.id,
+                region: config.node.region.clone(),
+                client_port: config.listen.client.port(),
+                peer_port: config.listen.peer.port(),
+                admin_port: config.listen.admin.port(),
+                kafka_port: config.listen.kafka.map(|address| address.port()),
+                name,
+            };
+            let is_ours =
+                config.cluster.uuid == self.cluster && !self.nodes.iter().any(|other| other.id == node.id);
+            (is_ours && folder::is_formatted(&config).unwrap_or(false)).then_some((node, config))
+        });
+        added.collect()
+    }
+
+    fn save(&self, world: &Path) -> Result<(), DevError> {
+        let file = world.join(FILE);
+        let text = serde_json::to_vec_pretty(self).map_err(|e| io(&file)(e.into()))?;
+        replace(&file, &text, Readers::All).map_err(io(&file))
+    }
+
+    /// The node's `node.toml`: written if it is new; kept if it is there, with the round trips now asked for.
+    fn configure(&self, node: &PlannedNode, world: &Path) -> Result<NodeConfig, DevError> {
+        let file = node.config_file(world);
+        let folder = node.folder(world);
+        std::fs::create_dir_all(&folder).map_err(io(&folder))?;
+        if !file.exists() {
+            let config = self.config(node, &file);
+            config.check()?;
+            write(&config)?;
+            return Ok(config);
+        }
+        let mut config = NodeConfig::load(&file)?;
+        let wanted = self.config(node, &file);
+        // Either may have none: the file of a world that gets it now, and the plan where it was added by hand.
+        let kafka =
+            [config.listen.kafka.or(wanted.listen.kafka), wanted.listen.kafka.or(config.listen.kafka)];
+        let [own_kafka, planned_kafka] = kafka.map(|at| at.map_or_else(String::new, |at| at.to_string()));
+        let same = [
+            ("node.id", config.node.id.to_string(), wanted.node.id.to_string()),
+            ("cluster.uuid", config.cluster.uuid.to_string(), wanted.cluster.uuid.to_string()),
+            ("listen.client", config.listen.client.to_string(), wanted.listen.client.to_string()),
+            ("listen.peer", config.listen.peer.to_string(), wanted.listen.peer.to_string()),
+            ("listen.admin", config.listen.admin.to_string(), wanted.listen.admin.to_string()),
+            ("listen.kafka", own_kafka, planned_kafka),
+        ];
+        if let Some((key, found, wanted)) = same.into_iter().find(|(_, found, wanted)| found != wanted) {
+            return Err(DevError::OtherConfig { file, key, found, wanted });
+        }
+        let was = config.clone();
+        config.listen.kafka = config.listen.kafka.or(wanted.listen.kafka);
+        if config.wan != self.wan {
+            config.wan.clone_from(&self.wan);
+            config.raft = config.raft.over(self.wan.longest());
+        }
+        if self.secure && config.tls == TlsSection::default() {
+            (config.tls, config.auth, config.cluster) = (wanted.tls, wanted.auth, wanted.cluster);
+        }
+        if config != was {
+            config.check()?;
+            write(&config)?;
+        }
+        Ok(config)
+    }
+
+    /// What a new node's configuration says of sizes. Several nodes a region share one machine: each takes little of it.
+    fn sizes(&self) -> (LimitsSection, StorageSection, RuntimeSection) {
+        if self.nodes.len() <= self.regions.len() {
+            return Default::default();
+        }
+        let limits = LimitsSection {
+            index_memory_bytes: ByteSize::mib(16),
+            tail_bytes: ByteSize::mib(16),
+            ..LimitsSection::default()
+        };
+        let storage = StorageSection { file_bytes: ByteSize::mib(16), stock: 1, ..StorageSection::default() };
+        (limits, storage, RuntimeSection { workers: 1 })
+    }
+
+    fn config(&self, node: &PlannedNode, file: &Path) -> NodeConfig {
+        let local = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
+        let regions = self.regions.iter();
+        let nodes = self.nodes.iter();
+        let (limits, storage, runtime) = self.sizes();
+        NodeConfig {
+            node: NodeSection {
+                id: node.id,
+                region: node.region.clone(),
+                data: ".".into(),
+                advertise_peer: None,
+                advertise_client: None,
+                advertise_kafka: None,
+            },
+            cluster: ClusterSection {
+                uuid: self.cluster,
+                allow_founding: true,
+                // The UUID was drawn for this folder, so there is no existing cluster to listen for.
+                founding_delay: Span::millis(0),
+                regions: regions
+                    .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shards })
+                    .collect(),
+                nodes: nodes
+                    .map(|n| NodeEntry {
+                        id: n.id,
+                        region: n.region.clone(),
+                        peer: url(n.peer_port),
+                        client: self.endpoint(n),
+                    })
+                    .collect(),
+            },
+            listen: ListenSection {
+                client: local(node.client_port),
+                peer: local(node.peer_port),
+                admin: local(node.admin_port),
+                kafka: node.kafka_port.map(local),
+                insecure_non_loopback: false,
+            },
+            tls: if self.secure { security::section() } else { TlsSection::default() },
+            auth: AuthSection { required: self.secure },
+            console: Default::default(),
+            kafka: Default::default(),
+            limits,
+            storage,
+            raft: RaftSection::default().over(self.wan.longest()),
+            placement: Default::default(),
+            wan: self.wan.clone(),
+            log: Default::default(),
+            telemetry: Default::default(),
+            runtime,
+            file: file.to_owned(),
+        }
+    }
+
+    /// Whether all listeners can have their ports now.
+    pub(super) fn check_ports(&self) -> Result<(), DevError> {
+        let remedy = "--base-port with a new --data directory";
+        for node in &self.nodes {
+            for (listener, port) in node.ports() {
+                ports::check(port).map_err(|source| DevError::PortInUse {
+                    port,
+                    listener,
+                    node: node.name.clone(),
+                    remedy,
+                    source,
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write(config: &NodeConfig) -> Result<(), DevError> {
+    let text = config.to_toml().map_err(|e| io(&config.file)(std::io::Error::other(e)))?;
+    let text = format!(
+        "# A node of a local cluster created by `meridian dev`. To start it manually: meridian serve \
+         --config node.toml\n\n{text}"
+    );
+    replace(&config.file, text.as_bytes(), Readers::All).map_err(io(&config.file))
+}
+
+/// Client, peer and admin port of each node.
+fn choose_ports(base: Option<u16>, nodes: usize) -> Result<Vec<[u16; 3]>, DevError> {
+    if let Some(base) = base {
+        let last = u32::from(base) + u32::from(ADMIN_PORTS) + nodes as u32 - 1;
+        if last > u32::from(u16::MAX) || nodes > usize::from(PEER_PORTS) || base == 0 {
+            return Err(DevError::BasePort { base, nodes, last });
+        }
+        return Ok((0..nodes as u16)
+            .map(|i| [base + i, base + PEER_PORTS + i, base + ADMIN_PORTS + i])
+            .collect());
+    }
+    let free = ports::free(3 * nodes).ok_or(DevError::NoFreePorts(3 * nodes))?;
+    Ok(free.chunks_exact(3).map(|p| [p[0], p[1], p[2]]).collect())
+}

@@ -1,0 +1,169 @@
+//! `meridian disk`: what lies on the disk of a node that does not start, and whether it is whole.
+//!
+//! Flows in: a data folder, whoever has it. Flows out: what is in it for `inspect`, findings with what to do for `check`. Must never change
+//! anything in the folder, and needs no node.
+
+mod entries;
+pub mod inspect;
+mod judge;
+mod names;
+mod overview;
+
+use std::cell::Cell;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use meridian_node::config::NodeConfig;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
+use meridian_terminal::reading::Reading;
+
+use self::entries::Wanted;
+use self::inspect::{DataFolder, Finished, IdentityError, InspectError, Parts, VolumeError};
+use self::names::Names;
+
+/// Disk commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Show the files, shards and lanes on a node's disk. Options select individual rounds (group commits) and frames.
+    /// Read-only; the node does not have to be running.
+    Inspect(Inspect),
+    /// Check a node's disk for damage. Reports whether the node can start, which data needs repair from other replicas,
+    /// and what to do. Read-only; if the node is running, only completed writes are checked.
+    Check(Check),
+}
+
+/// `disk inspect`.
+#[derive(Debug, Args)]
+pub struct Inspect {
+    #[command(flatten)]
+    folder: Folder,
+    #[command(flatten)]
+    wanted: Wanted,
+    /// Print JSON. With --file, --round or --shard, print one round per line.
+    #[arg(long)]
+    json: bool,
+}
+
+/// `disk check`.
+#[derive(Debug, Args)]
+pub struct Check {
+    #[command(flatten)]
+    folder: Folder,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Which disk.
+#[derive(Debug, Args)]
+struct Folder {
+    /// The node's data directory. Default: the directory set in the configuration file.
+    #[arg(long, visible_alias = "data-dir", value_name = "DIR", conflicts_with = "config")]
+    data: Option<PathBuf>,
+    /// The node's configuration file.
+    #[arg(long, value_name = "FILE", default_value = "node.toml")]
+    config: PathBuf,
+}
+
+impl Folder {
+    /// The folder, and the configuration that names it.
+    fn open(&self) -> Result<(DataFolder, Option<NodeConfig>), Failure> {
+        let config = match &self.data {
+            Some(_) => None,
+            None => Some(NodeConfig::load(&self.config).map_err(|error| {
+                Failure::input(format!(
+                    "{error}\nuse --data DIR to read a data directory without a configuration file"
+                ))
+            })?),
+        };
+        let root = self.data.clone().or(config.as_ref().map(NodeConfig::data_dir)).unwrap_or_default();
+        Ok((DataFolder::open(&root)?, config))
+    }
+}
+
+impl From<InspectError> for Failure {
+    fn from(error: InspectError) -> Self {
+        let is_damage = matches!(
+            error,
+            InspectError::Identity {
+                source: IdentityError::Damaged(_) | IdentityError::Missing(_) | IdentityError::Io { .. },
+                ..
+            } | InspectError::Lost { .. }
+                | InspectError::Io { .. }
+        );
+        Self { exit: if is_damage { Exit::NotSo } else { Exit::BadInput }, message: error.to_string() }
+    }
+}
+
+/// Runs the command.
+pub fn run(command: &Command) -> Outcome {
+    match command {
+        Command::Inspect(args) => inspect(args),
+        Command::Check(args) => check(args),
+    }
+}
+
+fn inspect(args: &Inspect) -> Outcome {
+    let (mut folder, config) = args.folder.open()?;
+    if let Some(holder) = &folder.holder {
+        eprintln!("the node is running ({holder}), so the data on the disk may change during this command");
+    }
+    if args.wanted.is_some() {
+        let names = Names::new(&folder.catalog(), config.as_ref());
+        return entries::print(&folder, &args.wanted, &names, args.json);
+    }
+    let parts = read(&mut folder)?;
+    let names = Names::new(&parts.catalog, config.as_ref());
+    if args.json {
+        output::json(&overview::json(&folder, &parts, &names))?;
+    } else {
+        output::text(overview::page(&folder, &parts, &names).text())?;
+    }
+    // What is wrong with the other parts stands in their places.
+    parts.volume.map(|_| Exit::Ok).map_err(|error| {
+        let advice = match folder.holder {
+            Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
+            None => "",
+        };
+        Failure { exit: Exit::NotSo, message: format!("{error}{advice}") }
+    })
+}
+
+fn check(args: &Check) -> Outcome {
+    let (mut folder, config) = args.folder.open()?;
+    let parts = if folder.holder.is_none() { Some(read(&mut folder)?) } else { None };
+    // Its node may have been started meanwhile: then what was found may be what it was writing.
+    let report = match (parts, &folder.holder) {
+        (Some(parts), None) => {
+            let names = Names::new(&parts.catalog, config.as_ref());
+            judge::judge(&folder, &parts, config.as_ref(), &names)
+        }
+        _ => judge::beside_node(&folder, &finished(&folder), config.as_ref()),
+    };
+    if args.json {
+        output::json(&report)?;
+    } else {
+        output::text(report.page().text())?;
+    }
+    Ok(if report.is_well() { Exit::Ok } else { Exit::NotSo })
+}
+
+fn read(folder: &mut DataFolder) -> Result<Parts, Failure> {
+    Ok(telling(folder.room.volume, |told| folder.read(told))?)
+}
+
+fn finished(folder: &DataFolder) -> Result<Finished, VolumeError> {
+    telling(folder.room.volume, |told| Finished::read(folder.volume(), told))
+}
+
+/// Says how far a reading of so many bytes is.
+fn telling<T>(of: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
+    let (reading, bytes) = (Reading::new(), Cell::new(0));
+    let found = read(&|read| {
+        bytes.set(bytes.get() + read);
+        reading.show_part(bytes.get(), of, bytes.get());
+    });
+    reading.finish();
+    found
+}

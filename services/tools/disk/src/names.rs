@@ -1,0 +1,102 @@
+//! What shards and streams are called: by the catalog on the disk, or by the node's configuration, or else by numbers.
+
+use std::collections::BTreeMap;
+
+use meridian_node::config::NodeConfig;
+use meridian_terminal::exit::Failure;
+use meridian_terminal::near;
+use meridian_types::{Incarnation, Origin, RegionId, ShardId, StreamId, writer_name};
+
+use crate::inspect::{Catalog, StoreError, StoredGroup, regions, streams};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Names {
+    /// With the incarnation that writes now.
+    regions: BTreeMap<RegionId, (String, Incarnation)>,
+    streams: BTreeMap<StreamId, String>,
+}
+
+impl Names {
+    /// The catalog's words go before those of the configuration.
+    pub fn new(
+        catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
+        config: Option<&NodeConfig>,
+    ) -> Self {
+        let founded = config.iter().flat_map(|config| &config.cluster.regions);
+        let mut names = Self {
+            regions: founded.map(|region| (region.id, (region.name.to_string(), Incarnation(1)))).collect(),
+            streams: BTreeMap::new(),
+        };
+        if let Ok(Some(group)) = catalog {
+            names.regions.extend(regions(&group.machine));
+            names.streams = streams(&group.machine);
+        }
+        names
+    }
+
+    /// `us`, or `us@1` where it was restored since.
+    pub fn origin(&self, origin: Origin) -> String {
+        let known = self.regions.get(&origin.region);
+        known.map_or_else(|| origin.to_string(), |(name, now)| writer_name(name, origin.incarnation, *now))
+    }
+
+    /// `us/3`
+    pub fn shard(&self, shard: ShardId) -> String {
+        format!("{}/{}", self.origin(shard.origin), shard.no)
+    }
+
+    /// `orders (7)`, or `7`.
+    pub fn stream(&self, stream: StreamId) -> String {
+        self.streams.get(&stream).map_or_else(|| stream.to_string(), |name| format!("{name} ({stream})"))
+    }
+
+    /// The shard that is meant, as it is printed or as logs have it.
+    pub fn find(&self, text: &str) -> Result<ShardId, Failure> {
+        if let Ok(shard) = text.parse() {
+            return Ok(shard);
+        }
+        let wrong = || {
+            Failure::input(format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3 or r1.1/3"))
+        };
+        let (origin, no) = text.rsplit_once('/').ok_or_else(wrong)?;
+        let no = no.parse().map(meridian_types::ShardNo).map_err(|_| wrong())?;
+        let mut origins = self.regions.iter().flat_map(|(region, (_, now))| {
+            (1..=now.0).map(|no| Origin { region: *region, incarnation: Incarnation(no) })
+        });
+        match origins.find(|known| self.origin(*known) == origin) {
+            Some(origin) => Ok(ShardId { origin, no }),
+            None if self.regions.is_empty() => Err(Failure::input(format!(
+                "cannot resolve region {origin:?} from this disk; use the form that logs use, such as r1.1/{no}"
+            ))),
+            None => {
+                let names: Vec<&str> = self.regions.values().map(|(name, _)| name.as_str()).collect();
+                Err(near::no_region(origin, &names))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::ShardNo;
+
+    use super::*;
+
+    #[test]
+    fn a_shard_is_found_by_what_it_is_called() {
+        let regions = BTreeMap::from([(RegionId(1), ("us".to_owned(), Incarnation(2)))]);
+        let names = Names { regions, streams: BTreeMap::from([(StreamId(7), "orders".to_owned())]) };
+        for (incarnation, name) in [(1, "us@1/3"), (2, "us/3")] {
+            let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
+            let shard = ShardId { origin, no: ShardNo(3) };
+            assert_eq!(names.shard(shard), name);
+            assert_eq!(names.find(name).unwrap(), shard);
+            assert_eq!(names.find(&shard.to_string()).unwrap(), shard);
+        }
+        assert_eq!([names.stream(StreamId(7)), names.stream(StreamId(8))], ["orders (7)", "8"]);
+        assert!(names.find("use/3").unwrap_err().message.contains("did you mean us?"));
+        assert!(names.find("us").unwrap_err().message.contains("expected ORIGIN/NUMBER"));
+        assert!(Names::default().find("us/3").unwrap_err().message.contains("as r1.1/3"));
+    }
+}

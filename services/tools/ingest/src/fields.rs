@@ -1,0 +1,317 @@
+//! What the fields of a JSON value say of its event: its key, and when it happened. Pure.
+
+use std::fmt;
+
+use bytes::Bytes;
+use meridian_terminal::moment;
+use meridian_types::Timestamp;
+use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+/// What is wrong with a value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// JSON is UTF-8.
+    #[error(
+        "invalid UTF-8 at byte {0}; if the input is Windows-1252 or Latin-1, convert it with iconv -f \
+         WINDOWS-1252 -t UTF-8"
+    )]
+    Utf8(usize),
+    /// No JSON.
+    #[error("invalid JSON: {reason} (column {column})")]
+    Json {
+        /// What the parser says.
+        reason: String,
+        /// Where, from 1.
+        column: usize,
+    },
+    /// A key that is no single value.
+    #[error("field {0:?} cannot be used as a key: expected a string, a number, true, false or null")]
+    Key(String),
+    /// An event with its metadata that is none.
+    #[error("invalid event (expected the format of consume --with-metadata): {0}")]
+    Row(String),
+    /// A time that is none.
+    #[error("field {0:?}: {1}")]
+    Time(String, String),
+}
+
+/// Which fields of the outermost object say what.
+#[derive(Clone, Debug, Default)]
+pub struct Named {
+    /// The key.
+    pub key: Option<String>,
+    /// When it happened.
+    pub time: Option<String>,
+}
+
+/// What they say.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Said {
+    /// The key: the bytes of a string, the JSON text as it stands of a number or a boolean; none where it is null or not there.
+    pub key: Option<Bytes>,
+    /// When it happened; none where it is null or not there.
+    pub time: Option<Timestamp>,
+    /// Whether there is such a field, null or not.
+    pub has_key: bool,
+    /// The same of the time's.
+    pub has_time: bool,
+}
+
+impl Named {
+    /// What the fields of a JSON value say. Where a field is named twice the last one counts.
+    pub fn read(&self, value: &[u8]) -> Result<Said, ValueError> {
+        let text = std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
+        let names = [self.key.as_deref(), self.time.as_deref()];
+        if names == [None; 2] {
+            return Ok(Said::default());
+        }
+        let mut json = serde_json::Deserializer::from_str(text);
+        let [key, time] = FieldsOf(names).deserialize(&mut json).map_err(|error| of_json(&error))?;
+        let mut said = Said { has_key: key.is_some(), has_time: time.is_some(), ..Said::default() };
+        if let (Some(raw), Some(name)) = (key, &self.key) {
+            said.key = text_of(raw)?;
+            if raw.get().starts_with(['{', '[']) {
+                return Err(ValueError::Key(name.clone()));
+            }
+        }
+        if let (Some(raw), Some(name)) = (time, &self.time) {
+            let wrong = |why| ValueError::Time(name.clone(), why);
+            let text = text_of(raw)?;
+            let time = text.map(|text| moment::absolute(&String::from_utf8_lossy(&text)));
+            said.time = time.transpose().map_err(wrong)?;
+        }
+        Ok(said)
+    }
+}
+
+/// What a value says as bytes: a string's text, nothing for null, and any other as it stands.
+pub fn text_of(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
+    match raw.get().as_bytes().first() {
+        Some(b'"') => {
+            let text = serde_json::from_str::<String>(raw.get());
+            text.map(|text| Some(Bytes::from(text))).map_err(|error| of_json(&error))
+        }
+        Some(b'n') => Ok(None),
+        _ => Ok(Some(Bytes::copy_from_slice(raw.get().as_bytes()))),
+    }
+}
+
+/// The names of an object's fields, for messages.
+pub fn names(text: &[u8]) -> Vec<String> {
+    let fields = serde_json::from_slice::<std::collections::BTreeMap<String, IgnoredAny>>(text);
+    fields.map(|fields| fields.into_keys().collect()).unwrap_or_default()
+}
+
+/// What a parser says, in our words.
+pub fn of_json(error: &serde_json::Error) -> ValueError {
+    let reason = reason_of(error);
+    if error.is_data() {
+        ValueError::Row(reason)
+    } else {
+        ValueError::Json { reason, column: error.column() }
+    }
+}
+
+/// What a parser says, without the place.
+pub fn reason_of(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    match text.split(" at line ").next().unwrap_or(&text) {
+        // Behind one comma too many, or where other quotes are.
+        "key must be a string" => "expected a field name in double quotes".to_owned(),
+        reason => reason.to_owned(),
+    }
+}
+
+/// The text of two fields.
+type Raw<'de> = [Option<&'de RawValue>; 2];
+
+/// Reads any JSON, and keeps the text of two fields of the outermost object, which may be the same.
+struct FieldsOf<'a>([Option<&'a str>; 2]);
+
+impl<'de> DeserializeSeed<'de> for FieldsOf<'_> {
+    type Value = Raw<'de>;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for FieldsOf<'_> {
+    type Value = Raw<'de>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut found = [None; 2];
+        while let Some(are_it) = map.next_key_seed(Are(self.0))? {
+            if are_it == [false; 2] {
+                map.next_value::<IgnoredAny>()?;
+                continue;
+            }
+            let value = map.next_value()?;
+            for (found, _) in found.iter_mut().zip(are_it).filter(|(_, is_it)| *is_it) {
+                *found = Some(value);
+            }
+        }
+        Ok(found)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
+        while seq.next_element::<IgnoredAny>()?.is_some() {}
+        Ok([None; 2])
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<Self::Value, E> {
+        Ok([None; 2])
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<Self::Value, E> {
+        Ok([None; 2])
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<Self::Value, E> {
+        Ok([None; 2])
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<Self::Value, E> {
+        Ok([None; 2])
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<Self::Value, E> {
+        Ok([None; 2])
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok([None; 2])
+    }
+}
+
+/// Whether a field's name, its escapes resolved, is each of these.
+struct Are<'a>([Option<&'a str>; 2]);
+
+impl<'de> DeserializeSeed<'de> for Are<'_> {
+    type Value = [bool; 2];
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<[bool; 2], D::Error> {
+        json.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Are<'_> {
+    type Value = [bool; 2];
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a field name")
+    }
+
+    fn visit_str<E>(self, name: &str) -> Result<[bool; 2], E> {
+        Ok(self.0.map(|wanted| wanted == Some(name)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key_of(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, ValueError> {
+        Named { key: field.map(str::to_owned), time: None }.read(line).map(|said| said.key)
+    }
+
+    fn key(line: &str) -> Result<Option<String>, ValueError> {
+        key_of(line.as_bytes(), Some("k")).map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
+    }
+
+    fn some(text: &str) -> Result<Option<String>, ValueError> {
+        Ok(Some(text.to_owned()))
+    }
+
+    #[test]
+    fn a_key_is_what_the_field_says() {
+        assert_eq!(key(r#"{"a":1,"k":"N14228"}"#), some("N14228"));
+        assert_eq!(key(r#"{"k":""}"#), some(""));
+        assert_eq!(key(r#"{"k":"a\"b\u00e9\n"}"#), some("a\"bé\n"));
+        assert_eq!(key(r#"{"k":true}"#), some("true"));
+        assert_eq!(key(r#"{"k":null}"#), Ok(None));
+        assert_eq!(key(r#"{"a":{"k":1}}"#), Ok(None));
+        assert_eq!(key(r#"{"k":1,"k":2}"#), some("2"));
+        assert_eq!(key(r#"{"\u006b":1}"#), some("1"));
+        assert_eq!(key("  {\"k\" : 7 }\r"), some("7"));
+    }
+
+    #[test]
+    fn a_number_keeps_its_text() {
+        for number in ["0", "-0", "1.0", "1.50", "1e3", "1E+3", "123456789012345678901234567890"] {
+            assert_eq!(key(&format!(r#"{{"k":{number}}}"#)), some(number));
+        }
+    }
+
+    #[test]
+    fn lines_that_are_no_object_have_no_key() {
+        for line in ["1", "-1", "1.5", "\"k\"", "null", "true", "[{\"k\":1}]", "{}"] {
+            assert_eq!(key(line), Ok(None), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_key_is_one_value() {
+        assert_eq!(key(r#"{"k":[1]}"#), Err(ValueError::Key("k".into())));
+        assert_eq!(key(r#"{"k":{}}"#), Err(ValueError::Key("k".into())));
+    }
+
+    #[test]
+    fn a_time_is_what_the_field_says() {
+        let time = |line: &str, key: Option<&str>| {
+            let named = Named { key: key.map(str::to_owned), time: Some("t".to_owned()) };
+            named.read(line.as_bytes())
+        };
+        for noon in [
+            r#""2024-03-04T12:00:00Z""#,
+            r#""2024-03-04 12:00""#,
+            "1709553600",
+            "1709553600000",
+            "\"1709553600\"",
+        ] {
+            let said = time(&format!(r#"{{"k":1,"t":{noon}}}"#), Some("k")).unwrap();
+            assert_eq!(
+                (said.time, said.key),
+                (Some(Timestamp(1_709_553_600_000)), Some(Bytes::from("1"))),
+                "{noon}"
+            );
+        }
+        assert_eq!(time(r#"{"t":5}"#, Some("t")).unwrap().key, Some(Bytes::from("5")), "one field for both");
+        let absent = time(r#"{"t":null}"#, None).unwrap();
+        assert!(absent.time.is_none() && absent.has_time && !time("{}", None).unwrap().has_time);
+        for bad in [r#""noon""#, "true", "{}", "-5"] {
+            let said = time(&format!(r#"{{"t":{bad}}}"#), None).unwrap_err().to_string();
+            assert!(said.contains(r#"field "t""#), "{bad}: {said}");
+        }
+    }
+
+    #[test]
+    fn json_is_utf_8() {
+        for field in [None, Some("k")] {
+            assert_eq!(key_of(b"{\"a\":\"\xff\"}", field), Err(ValueError::Utf8(7)));
+        }
+    }
+
+    #[test]
+    fn deep_nesting_is_no_way_to_the_end_of_the_stack() {
+        let deep = "[".repeat(200_000);
+        assert!(key(&deep).is_err());
+        let inside = format!("{{\"a\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
+        assert_eq!(key(&inside), Ok(None));
+    }
+
+    proptest! {
+        #[test]
+        fn a_string_key_comes_back(text in ".*") {
+            let line = serde_json::to_string(&serde_json::json!({ "a": 1, "k": text })).unwrap();
+            prop_assert_eq!(key(&line), some(&text));
+        }
+    }
+}

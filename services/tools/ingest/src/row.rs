@@ -1,0 +1,355 @@
+//! An event with all that it has, as a JSON object: what `consume --with-metadata` prints, and `publish` takes again. Pure.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use meridian_sdk::{ConsumedEvent, Event, Gap, Header};
+use meridian_terminal::moment;
+use meridian_types::{RegionId, Timestamp};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::fields::{ValueError, of_json, text_of};
+
+/// The names of regions.
+pub type Regions = HashMap<RegionId, String>;
+
+fn name_of(regions: &Regions, region: RegionId) -> &str {
+    regions.get(&region).map_or("?", String::as_str)
+}
+
+/// An event as it is printed. What is not UTF-8 is printed in base64 under another name.
+#[derive(Serialize)]
+pub struct EventRow<'a> {
+    partition: u32,
+    origin: &'a str,
+    #[serde(skip_serializing_if = "is_first")]
+    incarnation: u16,
+    offset: u64,
+    /// Milliseconds, a dot, a counter: too large for numbers that JSON's readers take for doubles.
+    hlc: String,
+    timestamp: u64,
+    #[serde(flatten)]
+    key: Key<'a>,
+    #[serde(flatten)]
+    value: Value<'a>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<HeaderRow<'a>>,
+    /// To a member of a group: another one may have handled it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_repeated: bool,
+}
+
+#[derive(Serialize)]
+enum Key<'a> {
+    #[serde(rename = "key")]
+    Text(Option<&'a str>),
+    #[serde(rename = "key_base64")]
+    Base64(String),
+}
+
+#[derive(Serialize)]
+enum Value<'a> {
+    #[serde(rename = "value")]
+    Text(Option<&'a str>),
+    #[serde(rename = "value_base64")]
+    Base64(String),
+}
+
+#[derive(Serialize)]
+struct HeaderRow<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    value: Value<'a>,
+}
+
+/// Offsets that nobody has, as they are printed.
+#[derive(Serialize)]
+pub struct GapRow<'a> {
+    gap: bool,
+    partition: u32,
+    origin: &'a str,
+    first: u64,
+    next: u64,
+    reason: &'a str,
+}
+
+fn is_first(incarnation: &u16) -> bool {
+    *incarnation == 1
+}
+
+fn text_or_base64<'a, T>(
+    bytes: Option<&'a [u8]>,
+    text: impl FnOnce(Option<&'a str>) -> T,
+    base64: impl FnOnce(String) -> T,
+) -> T {
+    match bytes.map(std::str::from_utf8) {
+        None => text(None),
+        Some(Ok(value)) => text(Some(value)),
+        Some(Err(_)) => base64(BASE64.encode(bytes.unwrap_or_default())),
+    }
+}
+
+impl<'a> EventRow<'a> {
+    /// The row of an event.
+    pub fn new(event: &'a ConsumedEvent, regions: &'a Regions) -> Self {
+        let headers = event.headers.iter().map(|header| HeaderRow {
+            name: &header.key,
+            value: text_or_base64(header.value.as_deref(), Value::Text, Value::Base64),
+        });
+        Self {
+            partition: event.lane.partition.0,
+            origin: name_of(regions, event.lane.origin.region),
+            incarnation: event.lane.origin.incarnation.0,
+            offset: event.offset.0,
+            hlc: event.hlc.to_string(),
+            timestamp: event.timestamp.0,
+            key: text_or_base64(event.key.as_deref(), Key::Text, Key::Base64),
+            value: text_or_base64(event.value.as_deref(), Value::Text, Value::Base64),
+            headers: headers.collect(),
+            may_be_repeated: false,
+        }
+    }
+}
+
+impl<'a> GapRow<'a> {
+    /// The row of a gap.
+    pub fn new(gap: &'a Gap, regions: &'a Regions) -> Self {
+        Self {
+            gap: true,
+            partition: gap.lane.partition.0,
+            origin: name_of(regions, gap.lane.origin.region),
+            first: gap.first.0,
+            next: gap.next.0,
+            reason: &gap.reason,
+        }
+    }
+}
+
+/// A row as it is taken. Where an event was before is no matter to where it goes.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Given<'a> {
+    partition: Option<IgnoredAny>,
+    origin: Option<IgnoredAny>,
+    incarnation: Option<IgnoredAny>,
+    offset: Option<IgnoredAny>,
+    hlc: Option<IgnoredAny>,
+    #[serde(borrow, deserialize_with = "as_it_stands")]
+    timestamp: Option<&'a RawValue>,
+    #[serde(borrow, deserialize_with = "as_it_stands")]
+    key: Option<&'a RawValue>,
+    key_base64: Option<String>,
+    #[serde(borrow, deserialize_with = "as_it_stands")]
+    value: Option<&'a RawValue>,
+    value_base64: Option<String>,
+    #[serde(borrow)]
+    headers: Vec<GivenHeader<'a>>,
+    may_be_repeated: Option<IgnoredAny>,
+    gap: bool,
+    first: Option<IgnoredAny>,
+    next: Option<IgnoredAny>,
+    reason: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GivenHeader<'a> {
+    name: String,
+    #[serde(borrow, default, deserialize_with = "as_it_stands")]
+    value: Option<&'a RawValue>,
+    #[serde(default)]
+    value_base64: Option<String>,
+}
+
+/// Null too: it is not the same as nothing.
+fn as_it_stands<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawValue>, D::Error> {
+    <&RawValue>::deserialize(json).map(Some)
+}
+
+/// Whether a value is what `consume --with-metadata` prints, whole.
+pub fn is_printed(text: &[u8]) -> bool {
+    let Ok(row) = serde_json::from_slice::<Given<'_>>(text) else { return false };
+    let is_event = row.offset.is_some()
+        && row.hlc.is_some()
+        && row.timestamp.is_some()
+        && row.key.is_some() != row.key_base64.is_some()
+        && row.value.is_some() != row.value_base64.is_some();
+    text.starts_with(b"{")
+        && row.partition.is_some()
+        && row.origin.is_some()
+        && (is_event || (row.gap && row.reason.is_some()))
+}
+
+/// The event of a row; none: it tells of a gap. Key and value are what their strings say, nothing where they are null, and any other
+/// JSON as it stands.
+pub fn parse(text: &[u8]) -> Result<Option<Event>, ValueError> {
+    let text = std::str::from_utf8(text).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
+    if !text.trim_start().starts_with('{') {
+        return wrong("not a JSON object");
+    }
+    let row: Given<'_> = serde_json::from_str(text).map_err(|error| of_json(&error))?;
+    if row.gap {
+        return Ok(None);
+    }
+    if row.value.is_none() && row.value_base64.is_none() {
+        return wrong("missing field \"value\"; use \"value\":null for an event without a value");
+    }
+    let headers = row.headers.into_iter().map(|header| {
+        let value = bytes(header.value, header.value_base64)?;
+        Ok(Header { key: header.name, value })
+    });
+    Ok(Some(Event {
+        key: bytes(row.key, row.key_base64)?,
+        value: bytes(row.value, row.value_base64)?,
+        headers: headers.collect::<Result<_, ValueError>>()?,
+        timestamp: row.timestamp.map(time).transpose()?.flatten(),
+        partition: None,
+    }))
+}
+
+fn wrong<T>(why: impl Into<String>) -> Result<T, ValueError> {
+    Err(ValueError::Row(why.into()))
+}
+
+fn bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes>, ValueError> {
+    match (text, base64) {
+        (Some(_), Some(_)) => wrong("a key or value is given both as text and in base64; use only one form"),
+        (Some(text), None) => text_of(text),
+        (None, Some(base64)) => match BASE64.decode(&base64) {
+            Ok(bytes) => Ok(Some(Bytes::from(bytes))),
+            Err(error) => wrong(format!("invalid base64 {base64:?}: {error}")),
+        },
+        (None, None) => Ok(None),
+    }
+}
+
+/// A number is in milliseconds, whatever its size: so it was printed.
+fn time(raw: &RawValue) -> Result<Option<Timestamp>, ValueError> {
+    if let Ok(ms) = raw.get().parse() {
+        return Ok(Some(Timestamp(ms)));
+    }
+    let Some(text) = text_of(raw)? else { return Ok(None) };
+    match moment::absolute(&String::from_utf8_lossy(&text)) {
+        Ok(time) => Ok(Some(time)),
+        Err(why) => wrong(format!("field \"timestamp\": {why}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Hlc, Lane, Offset, Origin, Partition, StreamId};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn event(key: Option<&[u8]>, value: Option<&[u8]>, headers: Vec<Header>) -> ConsumedEvent {
+        ConsumedEvent {
+            lane: Lane { stream: StreamId(1), partition: Partition(2), origin: Origin::first(RegionId(3)) },
+            offset: Offset(4),
+            hlc: Hlc((5 << 16) | 6),
+            timestamp: Timestamp(7),
+            key: key.map(Bytes::copy_from_slice),
+            value: value.map(Bytes::copy_from_slice),
+            headers,
+        }
+    }
+
+    fn printed(event: &ConsumedEvent) -> String {
+        let regions = Regions::from([(RegionId(3), "ap".to_owned())]);
+        serde_json::to_string(&EventRow::new(event, &regions)).unwrap()
+    }
+
+    #[test]
+    fn a_row_gives_back_the_bytes() {
+        let mut event = event(None, Some(br#"{"a":"b"}"#), vec![]);
+        assert_eq!(
+            printed(&event),
+            r#"{"partition":2,"origin":"ap","offset":4,"hlc":"5.6","timestamp":7,"key":null,"value":"{\"a\":\"b\"}"}"#
+        );
+        event.key = Some(Bytes::from_static(b"\xff"));
+        event.value = None;
+        event.headers.push(Header { key: "h".into(), value: Some(Bytes::from_static(b"v")) });
+        event.lane.origin.incarnation.0 = 2;
+        assert_eq!(
+            printed(&event),
+            r#"{"partition":2,"origin":"ap","incarnation":2,"offset":4,"hlc":"5.6","timestamp":7,"key_base64":"/w==","value":null,"headers":[{"name":"h","value":"v"}]}"#
+        );
+    }
+
+    #[test]
+    fn a_row_may_be_written_by_hand() {
+        let parse = |text: &str| parse(text.as_bytes()).map(Option::unwrap);
+        let whole = parse(
+            r#"{"key":7,"value":{"a": 1},"timestamp":"2024-03-04T12:00:00Z","headers":[{"name":"h"},{"name":"h","value":""}]}"#,
+        );
+        let headers = [None, Some(Bytes::new())].map(|value| Header { key: "h".into(), value }).to_vec();
+        let expected = Event {
+            key: Some(Bytes::from("7")),
+            value: Some(Bytes::from(r#"{"a": 1}"#)),
+            headers,
+            timestamp: Some(Timestamp(1_709_553_600_000)),
+            partition: None,
+        };
+        assert_eq!(whole, Ok(expected));
+        assert_eq!(parse(r#"{"key":"a","value":null}"#), Ok(Event::default().with_key("a")));
+        for (bad, named) in [
+            (r#"{"key":"a"}"#, "value"),
+            (r#"{"value":1,"vlaue":2}"#, "vlaue"),
+            (r#"{"value":1,"value_base64":"AA=="}"#, "base64"),
+            (r#"{"value_base64":"?"}"#, "base64"),
+            (r#"{"value":1,"timestamp":"noon"}"#, "timestamp"),
+            ("[1]", "invalid event (expected the format of consume"),
+        ] {
+            let said = parse(bad).unwrap_err().to_string();
+            assert!(said.contains(named), "{bad}: {said}");
+        }
+    }
+
+    #[test]
+    fn rows_are_known_and_gaps_are_no_events() {
+        let event = event(Some(b"k"), None, vec![]);
+        assert!(is_printed(printed(&event).as_bytes()));
+        let regions = Regions::new();
+        let mut row = EventRow::new(&event, &regions);
+        row.may_be_repeated = true;
+        let marked = serde_json::to_string(&row).unwrap();
+        assert!(marked.ends_with(r#""may_be_repeated":true}"#) && is_printed(marked.as_bytes()), "{marked}");
+        let gap = Gap { lane: event.lane, first: Offset(1), next: Offset(2), reason: "gone".into() };
+        let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
+        assert!(is_printed(gap.as_bytes()));
+        assert_eq!(parse(gap.as_bytes()), Ok(None));
+        for other in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"] {
+            assert!(!is_printed(other.as_bytes()), "{other}");
+        }
+    }
+
+    fn some_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
+        let text = ".{0,12}".prop_map(String::into_bytes);
+        prop_oneof![Just(None), text.prop_map(Some), prop::collection::vec(any::<u8>(), 0..12).prop_map(Some)]
+    }
+
+    proptest! {
+        /// What was printed is published as the same event.
+        #[test]
+        fn an_event_comes_back_from_its_row(
+            key in some_bytes(),
+            value in some_bytes(),
+            headers in prop::collection::vec(("[a-c]|.{0,5}", some_bytes()), 0..4),
+            time in prop_oneof![any::<u64>(), 0..10_u64],
+        ) {
+            let headers: Vec<Header> =
+                headers.into_iter().map(|(key, value)| Header { key, value: value.map(Bytes::from) }).collect();
+            let mut event = event(key.as_deref(), value.as_deref(), headers);
+            event.timestamp = Timestamp(time);
+            let row = printed(&event);
+            prop_assert!(is_printed(row.as_bytes()));
+            let ConsumedEvent { key, value, headers, .. } = event;
+            let same = Event { key, value, headers, timestamp: Some(Timestamp(time)), partition: None };
+            prop_assert_eq!(parse(row.as_bytes()), Ok(Some(same)));
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! `meridian api-key`.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use meridian_access::{ApiKey, KeyId};
+use meridian_sdk::v1::Grant;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, moment, near, output, private_file};
+
+use super::{Asked, IfThere, List, gone};
+
+/// API key commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create an API key. The secret is shown only once.
+    Create(Create),
+    /// List all API keys, without their secrets.
+    List(List),
+    /// Revoke an API key. Open gRPC streams that use the key are closed within seconds.
+    Revoke(IfThere<Revoke>),
+}
+
+/// `api-key create`.
+#[derive(Debug, Args)]
+pub struct Create {
+    /// Principal that the key authenticates: user:NAME@example.com, or service:NAME for an existing service account.
+    principal: String,
+    /// Lifetime of the key, such as 90d. By default the key never expires.
+    #[arg(long, value_name = "TIME", value_parser = life)]
+    expires_in: Option<Duration>,
+    /// Write the key to a new file, readable only by you, instead of stdout.
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `api-key revoke`.
+#[derive(Debug, Args)]
+pub struct Revoke {
+    /// Key ID from `api-key list`. The full key is also accepted, for example if it has leaked.
+    id: String,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+fn life(text: &str) -> Result<Duration, String> {
+    match human::parse_time(text)? {
+        Duration::ZERO => Err("the lifetime must be greater than zero; use a duration such as 90d, or omit the flag for no expiry".to_owned()),
+        time => Ok(time),
+    }
+}
+
+/// The id of a key, or of what somebody has of one: its secret is not sent.
+fn id_of(text: &str) -> Result<KeyId, Failure> {
+    let id = text.parse::<ApiKey>().map_or_else(|_| text.parse::<KeyId>(), |key| Ok(key.id()));
+    id.map_err(|error| Failure::input(error.to_string()))
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Create(args) => create(args).await,
+        Command::List(args) => list(args).await,
+        Command::Revoke(IfThere { what: Revoke { id, asked }, ignore_not_found }) => {
+            let id = id_of(&id)?;
+            let revoked = asked.admin()?.revoke_api_key(&id.to_string()).await?;
+            gone(revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
+        }
+    }
+}
+
+async fn create(args: Create) -> Outcome {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let end = args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
+    let admin = args.asked.admin()?;
+    if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
+        return Err(Failure::input(format!(
+            "cannot write the API key: {} already exists and may contain a key that is in use; choose \
+             another file",
+            path.display()
+        )));
+    }
+    // First, so that no key is made that nobody has.
+    let file = args.file.as_deref().map(private_file::create).transpose()?;
+    let made = admin.create_api_key(&args.principal, end).await;
+    let made = made.inspect_err(|_| {
+        if let Some(path) = &args.file {
+            let _ = std::fs::remove_file(path);
+        }
+    });
+    let whose = Grant { principal: args.principal.clone(), ..Grant::default() };
+    let made = near::grant(&admin, &whose, made).await?;
+    let id = made.key.map(|key| key.id).unwrap_or_default();
+    match (file, &args.file) {
+        (Some(mut file), Some(path)) => {
+            let written = writeln!(file, "{}", made.secret).and_then(|()| file.sync_all());
+            written.map_err(|error| {
+                Failure::input(format!(
+                    "cannot write {}: {error}; revoke API key {id} and try again",
+                    path.display()
+                ))
+            })?;
+            eprintln!("created API key {id} for {} and wrote it to {}", args.principal, path.display());
+        }
+        _ => {
+            output::line(&made.secret)?;
+            eprintln!(
+                "created API key {id} for {}; store it now, because it cannot be shown again",
+                args.principal
+            );
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+async fn list(args: List) -> Outcome {
+    let time = |ms: u64, label: &str, never: &str| {
+        if ms == 0 { never.to_owned() } else { format!("{label} {}", moment::text(ms)) }
+    };
+    for key in args.asked.admin()?.list_api_keys().await? {
+        if args.json {
+            output::json(&serde_json::json!({
+                "id": key.id,
+                "principal": key.principal,
+                "created_at_ms": key.created_at_ms,
+                "expires_at_ms": (key.expires_at_ms > 0).then_some(key.expires_at_ms),
+                "last_used_ms": (key.last_used_ms > 0).then_some(key.last_used_ms),
+            }))?;
+            continue;
+        }
+        output::line(format_args!(
+            "{}  {:<32} created {}, {}, {}",
+            key.id,
+            key.principal,
+            moment::text(key.created_at_ms),
+            time(key.expires_at_ms, "expires", "does not expire"),
+            time(key.last_used_ms, "last used", "never used"),
+        ))?;
+    }
+    Ok(Exit::Ok)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_revoked_by_its_id_or_by_itself() {
+        let key = ApiKey::new(KeyId(7), [1; 32]);
+        for text in [key.reveal(), key.id().to_string()] {
+            assert_eq!(id_of(&text).unwrap(), KeyId(7));
+        }
+        let refused = id_of(&key.reveal()[1..]).unwrap_err().message;
+        assert!(refused.contains("`meridian api-key list`") && !refused.contains("0101"), "{refused}");
+    }
+
+    #[test]
+    fn a_key_lives_for_a_while() {
+        assert_eq!(life("90d"), Ok(Duration::from_secs(90 * 86_400)));
+        assert!(life("0s").unwrap_err().contains("omit the flag"));
+        assert!(life("90").unwrap_err().contains("7d"));
+    }
+}

@@ -1,0 +1,161 @@
+//! `meridian auth`: who one is, and what one may do.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use meridian_access::Permission;
+use meridian_node::config::NodeConfig;
+use meridian_node::{folder, owner_key};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, moment, output};
+use serde::Serialize;
+
+use super::Asked;
+
+/// Authentication and authorization commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Show the authenticated principal and its grants. The API key is read from MERIDIAN_API_KEY, or from the file
+    /// named by MERIDIAN_API_KEY_FILE.
+    Whoami(WhoAmI),
+    /// Check whether you or another principal have a permission. Exits with code 1 if the permission is denied.
+    #[command(visible_alias = "can-i")]
+    Can(Can),
+    /// Recover access after all API keys with the owner role are lost. Run this command on a founder node; it writes a
+    /// new owner API key to the node's data directory.
+    #[command(visible_alias = "recover-owner")]
+    NewOwner(NewOwner),
+}
+
+/// `auth whoami`.
+#[derive(Debug, Args)]
+pub struct WhoAmI {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `auth can`.
+#[derive(Debug, Args)]
+pub struct Can {
+    #[arg(help = format!("Permission to check: {}", human::one_of(Permission::ALL.iter().map(|one| one.as_str()))))]
+    permission: Permission,
+    /// Resource to check: STREAM, STREAM@GROUP, PREFIX*, TENANT/STREAM, TENANT/* or cluster.
+    resource: String,
+    /// Check another principal instead of yourself: user:NAME or service:NAME.
+    #[arg(long = "as", value_name = "PRINCIPAL")]
+    principal: Option<String>,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `auth new-owner`.
+#[derive(Debug, Args)]
+pub struct NewOwner {
+    /// Configuration file of a founder, one of the nodes that bootstrapped the cluster.
+    #[arg(long, value_name = "FILE", default_value = "node.toml")]
+    config: PathBuf,
+}
+
+#[derive(Serialize)]
+struct Row {
+    principal: Option<String>,
+    api_key: Option<String>,
+    expires_at_ms: Option<u64>,
+    certificate_expires_at_ms: Option<u64>,
+    grants: Vec<super::grant::Row>,
+    /// Whose streams are meant where no command says it; none: there are several.
+    tenant: Option<String>,
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Whoami(args) => who_am_i(args).await,
+        Command::Can(args) => can(args).await,
+        Command::NewOwner(args) => new_owner(&args),
+    }
+}
+
+async fn who_am_i(args: WhoAmI) -> Outcome {
+    let who = args.asked.admin()?.who_am_i().await?;
+    let given = |text: String| (!text.is_empty()).then_some(text);
+    let time = |ms: u64| (ms > 0).then_some(ms);
+    let row = Row {
+        principal: given(who.principal),
+        api_key: given(who.api_key_id),
+        expires_at_ms: time(who.api_key_expires_at_ms),
+        certificate_expires_at_ms: time(who.certificate_expires_at_ms),
+        grants: who.grants.into_iter().map(Into::into).collect(),
+        tenant: given(who.tenant),
+    };
+    if args.json {
+        output::json(&row)?;
+        return Ok(Exit::Ok);
+    }
+    let Some(principal) = row.principal else {
+        output::line("anonymous: authentication is disabled on this cluster")?;
+        return Ok(Exit::Ok);
+    };
+    output::line(&principal)?;
+    if let Some(key) = row.api_key {
+        let end = row
+            .expires_at_ms
+            .map_or("does not expire".to_owned(), |end| format!("expires {}", moment::text(end)));
+        output::line(format_args!("API key {key}, {end}"))?;
+    }
+    if let Some(end) = row.certificate_expires_at_ms {
+        output::line(format_args!("certificate, expires {}", moment::text(end)))?;
+    }
+    for grant in &row.grants {
+        output::line(format_args!("{} on {}", grant.role, grant.resource))?;
+    }
+    if let Some(tenant) = row.tenant {
+        output::line(format_args!("tenant {tenant}"))?;
+    } else {
+        eprintln!(
+            "no default tenant: requests must name a tenant, and Kafka clients see no topics; see \
+             `meridian tenant home set`"
+        );
+    }
+    Ok(Exit::Ok)
+}
+
+async fn can(args: Can) -> Outcome {
+    let (admin, resource) = (args.asked.admin()?, args.asked.resource(&args.resource).await?);
+    let answer = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
+    if answer.allowed {
+        output::line("yes")?;
+        return Ok(Exit::Ok);
+    }
+    output::line(format_args!("no: {}", answer.why))?;
+    Ok(Exit::NotSo)
+}
+
+fn new_owner(args: &NewOwner) -> Outcome {
+    let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
+    folder::identity(&config).map_err(|error| Failure::input(error.to_string()))?;
+    if !config.is_founder() {
+        return Err(Failure::input(format!(
+            "node {} is not a founder; run this command on a node that is listed in cluster.founders",
+            config.node.id
+        )));
+    }
+    let path = owner_key::path(&config);
+    if path.exists() {
+        return Err(Failure::input(format!(
+            "{} already exists and contains an API key with the owner role; use that key, or move the file first",
+            path.display()
+        )));
+    }
+    owner_key::make(&config)
+        .map_err(|error| Failure::input(format!("cannot create {}: {error}", path.display())))?;
+    output::line(format_args!(
+        "wrote an API key with the owner role to {} (only you can read the file). A running node accepts \
+         the key within seconds. If the node is stopped, start it",
+        path.display()
+    ))?;
+    Ok(Exit::Ok)
+}

@@ -1,0 +1,94 @@
+//! `meridian grant`.
+
+use clap::{Args, Subcommand};
+use meridian_access::Role;
+use meridian_sdk::v1;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, near, output};
+use serde::Serialize;
+
+use super::{Asked, IfThere, List};
+
+/// Grant commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Grant a role to a user or service account. Succeeds if the grant already exists.
+    Create(Grant),
+    /// List your own grants and the grants that you have permission to delete.
+    List(List),
+    /// Revoke a role from a user or service account. Open gRPC streams that depend on the role are closed within
+    /// seconds.
+    Delete(IfThere<Grant>),
+}
+
+/// One grant.
+#[derive(Debug, Args)]
+pub struct Grant {
+    /// Principal: user:NAME@example.com or service:NAME.
+    principal: String,
+    #[arg(help = format!("Role: {}", human::one_of(Role::ALL.iter().map(|role| role.as_str()))))]
+    role: Role,
+    /// Resource that the role applies to: STREAM, STREAM@GROUP, PREFIX*, TENANT/STREAM, TENANT/* or cluster. The stream
+    /// does not have to exist yet. For the billing role, the resource must be `cluster`.
+    resource: String,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+impl Grant {
+    async fn message(&self) -> Result<v1::Grant, Failure> {
+        let resource = self.asked.resource(&self.resource).await?;
+        Ok(v1::Grant { principal: self.principal.clone(), role: self.role.to_string(), resource })
+    }
+}
+
+/// A grant, as it is printed.
+#[derive(Debug, Serialize)]
+pub struct Row {
+    /// The principal that holds the role.
+    pub principal: String,
+    /// The granted role.
+    pub role: String,
+    /// The resource to which the role applies.
+    pub resource: String,
+}
+
+impl From<v1::Grant> for Row {
+    fn from(grant: v1::Grant) -> Self {
+        Self { principal: grant.principal, role: grant.role, resource: grant.resource }
+    }
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Create(grant) => {
+            let message = grant.message().await?;
+            let admin = grant.asked.admin()?;
+            let created = admin.create_grant(message.clone()).await;
+            let created = near::grant(&admin, &message, created).await?;
+            say(if created { "now has role" } else { "already has role" }, &message);
+        }
+        Command::Delete(IfThere { what: grant, ignore_not_found }) => {
+            let message = grant.message().await?;
+            let deleted = grant.asked.admin()?.delete_grant(message.clone()).await?;
+            say(if deleted { "no longer has role" } else { "does not have role" }, &message);
+            return Ok(if deleted || ignore_not_found { Exit::Ok } else { Exit::Refused });
+        }
+        Command::List(List { json, asked }) => {
+            for row in asked.admin()?.list_grants().await?.into_iter().map(Row::from) {
+                match json {
+                    true => output::json(&row)?,
+                    false => {
+                        output::line(format_args!("{:<32} {:<10} {}", row.principal, row.role, row.resource))?
+                    }
+                }
+            }
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+fn say(what: &str, grant: &v1::Grant) {
+    eprintln!("{} {what} {} on {}", grant.principal, grant.role, grant.resource);
+}

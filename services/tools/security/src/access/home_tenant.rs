@@ -1,0 +1,73 @@
+//! `meridian tenant home`: the tenant of a principal's requests that name none.
+
+use clap::{Args, Subcommand};
+use meridian_sdk::v1::HomeTenant;
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::output;
+
+use super::{Asked, List, service};
+
+/// Subcommands that manage home tenants.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Set a principal's home tenant, which is the default for requests that name no tenant. This does not grant any
+    /// permission.
+    Set(Set),
+    /// Clear a principal's home tenant. The principal's grants then determine the default tenant.
+    Clear(Clear),
+    /// List the principals that have a home tenant.
+    List(List),
+}
+
+/// `tenant home set`.
+#[derive(Debug, Args)]
+pub struct Set {
+    /// Principal: service:NAME or user:NAME.
+    principal: String,
+    /// Name of the tenant.
+    #[arg(value_name = "TENANT")]
+    home: meridian_types::TenantName,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `tenant home clear`.
+#[derive(Debug, Args)]
+pub struct Clear {
+    /// Principal: service:NAME or user:NAME.
+    principal: String,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Set(Set { principal, home, asked }) => {
+            let principal = service(&principal);
+            let wanted =
+                HomeTenant { principal: principal.clone(), tenant: home.to_string(), automatic: false };
+            asked.admin()?.set_home_tenant(wanted).await?;
+            eprintln!("the home tenant of {principal} is {home}");
+        }
+        Command::Clear(Clear { principal, asked }) => {
+            let principal = service(&principal);
+            let wanted = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
+            asked.admin()?.set_home_tenant(wanted).await?;
+            eprintln!("{principal} has no home tenant");
+        }
+        Command::List(List { json, asked }) => {
+            for HomeTenant { principal, tenant, automatic } in asked.admin()?.list_home_tenants().await? {
+                if json {
+                    output::json(
+                        &serde_json::json!({ "principal": principal, "tenant": tenant, "automatic": automatic }),
+                    )?;
+                } else {
+                    let note = if automatic { " (automatic)" } else { "" };
+                    output::line(format_args!("{principal:<32} {tenant}{note}"))?;
+                }
+            }
+        }
+    }
+    Ok(Exit::Ok)
+}

@@ -1,0 +1,72 @@
+//! `meridian service-account`.
+
+use clap::{Args, Subcommand};
+use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::output;
+
+use super::{Asked, IfThere, List, gone, service};
+
+/// Service account commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create a service account, or update the description of an existing one.
+    Create(Create),
+    /// List all service accounts.
+    List(List),
+    /// Delete a service account with its API keys, grants and quota. The account's open gRPC streams are closed within
+    /// seconds.
+    Delete(IfThere<Delete>),
+}
+
+/// `service-account create`.
+#[derive(Debug, Args)]
+pub struct Create {
+    /// Name of the service account: NAME or service:NAME.
+    name: String,
+    /// Description of the account. If omitted, an existing description is unchanged.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    description: String,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// `service-account delete`.
+#[derive(Debug, Args)]
+pub struct Delete {
+    /// Name of the service account: NAME or service:NAME.
+    name: String,
+    #[command(flatten)]
+    asked: Asked,
+}
+
+/// Runs the command.
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::Create(Create { name, description, asked }) => {
+            let name = service(&name);
+            let changed = asked.admin()?.create_service_account(&name, &description).await?;
+            if changed {
+                eprintln!("created {name}");
+            } else {
+                eprintln!("{name} already exists");
+            }
+        }
+        Command::Delete(IfThere { what: Delete { name, asked }, ignore_not_found }) => {
+            let name = service(&name);
+            let deleted = asked.admin()?.delete_service_account(&name).await?;
+            return gone(deleted, ignore_not_found, "deleted", name);
+        }
+        Command::List(List { json, asked }) => {
+            for row in asked.admin()?.list_service_accounts().await? {
+                let (name, description, created_at_ms) = (row.name, row.description, row.created_at_ms);
+                match json {
+                    true => output::json(&serde_json::json!({
+                        "name": name, "description": description, "created_at_ms": created_at_ms
+                    }))?,
+                    false => output::line(format!("{name:<32} {description}").trim_end())?,
+                }
+            }
+        }
+    }
+    Ok(Exit::Ok)
+}

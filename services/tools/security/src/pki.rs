@@ -1,0 +1,497 @@
+//! `meridian pki`: a CA of one's own, and its certificates. Whoever has a CA already uses that.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use meridian_access::PrincipalName;
+use meridian_node::certificates::{self, AuthorityFolder, Made};
+use meridian_node::config::TlsSection;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, moment, output};
+use meridian_tls::{CertificateNames, NodeName, Subject};
+use meridian_types::{ClusterUuid, NodeId};
+use serde::Deserialize;
+
+/// Where the CA is unless that is said.
+const FOLDER: &str = "pki";
+/// Where a node's certificates lie beside its `node.toml`.
+const BESIDE: &str = "tls";
+/// By these a node is dialled on its own machine.
+const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Certificate commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create a certificate authority (CA). Do not store the CA's private key on a node, because the key can sign a
+    /// certificate for any identity.
+    Init(Init),
+    /// Issue certificates, each with a new private key readable only by you. To renew a certificate, run the command
+    /// again.
+    #[command(subcommand)]
+    Issue(Issue),
+    /// Revoke certificates. Updates the revocation list ca.crl, which you must then copy to all nodes.
+    Revoke(Revoke),
+    /// Show the identity and validity period of certificates.
+    Show(Show),
+}
+
+/// The CA.
+#[derive(Debug, Args)]
+struct Where {
+    /// Directory of the CA.
+    #[arg(long, value_name = "DIR", default_value = FOLDER)]
+    dir: PathBuf,
+}
+
+/// `pki init`.
+#[derive(Debug, Args)]
+pub struct Init {
+    #[command(flatten)]
+    ca: Where,
+    /// Trust domain of the SPIFFE IDs in the certificates. Use a domain that you own.
+    #[arg(long, value_name = "DOMAIN", default_value = "meridian.internal")]
+    trust_domain: String,
+    /// Validity period of the CA.
+    #[arg(long, value_name = "TIME", default_value = "3650d", value_parser = human::parse_time)]
+    valid_for: Duration,
+}
+
+/// `pki issue`.
+#[derive(Debug, Subcommand)]
+pub enum Issue {
+    /// Issue node certificates and print the TLS section for node.toml. Writes one directory per node. Copy each
+    /// directory to its node, next to node.toml, and name the copy `tls`.
+    Node(Node),
+    /// Issue a server certificate, for an admin listener or a proxy in front of the nodes.
+    Server(Server),
+    /// Issue a client certificate for a user.
+    User(Caller),
+    /// Issue a client certificate for a service account.
+    Service(Caller),
+}
+
+/// What all of them can say.
+#[derive(Debug, Args)]
+struct Signing {
+    #[command(flatten)]
+    ca: Where,
+    /// Validity period of the certificate.
+    #[arg(long, value_name = "TIME", default_value = "365d", value_parser = human::parse_time)]
+    valid_for: Duration,
+}
+
+/// `pki issue node`.
+#[derive(Debug, Args)]
+pub struct Node {
+    /// IDs of the nodes. Defaults to all nodes in the configuration file.
+    #[arg(value_name = "ID")]
+    nodes: Vec<u32>,
+    /// The node.toml of any node in the cluster.
+    #[arg(long, value_name = "FILE", required_unless_present = "cluster_uuid")]
+    config: Option<PathBuf>,
+    /// UUID of the cluster, as an alternative to --config.
+    #[arg(long, value_name = "UUID", conflicts_with = "config", requires = "nodes", requires = "host")]
+    cluster_uuid: Option<ClusterUuid>,
+    /// Additional host name or IP address that clients use to connect to these nodes.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    host: Vec<String>,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+/// `pki issue server`.
+#[derive(Debug, Args)]
+pub struct Server {
+    /// Host names and IP addresses of the server.
+    #[arg(value_name = "HOST", required = true)]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+/// `pki issue user` and `pki issue service`.
+#[derive(Debug, Args)]
+pub struct Caller {
+    /// Name of the principal as used in grants, such as ada@example.com or billing.
+    #[arg(value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+/// `pki revoke`.
+#[derive(Debug, Args)]
+pub struct Revoke {
+    /// Certificate files or serial numbers. You can also give a name, such as node-3 or service:billing, to revoke all
+    /// certificates issued for that name.
+    #[arg(value_name = "CERTIFICATE", required = true)]
+    certificates: Vec<PathBuf>,
+    #[command(flatten)]
+    ca: Where,
+}
+
+/// `pki show`.
+#[derive(Debug, Args)]
+pub struct Show {
+    /// Certificate files.
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// Print JSON, one object per line.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub fn run(command: Command) -> Outcome {
+    match command {
+        Command::Init(args) => init(&args),
+        Command::Issue(Issue::Node(args)) => issue_nodes(&args),
+        Command::Issue(Issue::Server(Server { hosts, signing })) => {
+            let name = format!("server-{}", hosts.first().map(String::as_str).unwrap_or_default());
+            issue(&signing, &Subject::Server(hosts), &name)?;
+            Ok(Exit::Ok)
+        }
+        Command::Issue(Issue::User(args)) => issue_caller(&args, "user", Subject::User),
+        Command::Issue(Issue::Service(args)) => issue_caller(&args, "service", Subject::Service),
+        Command::Revoke(args) => revoke(&args),
+        Command::Show(args) => show(&args),
+    }
+}
+
+impl Where {
+    fn open(&self) -> Result<AuthorityFolder, Failure> {
+        if !AuthorityFolder::is_there(&self.dir) {
+            let dir = self.dir.display();
+            return Err(Failure::input(format!(
+                "no CA found in {dir}; create one with `meridian pki init`, or set --dir"
+            )));
+        }
+        Ok(AuthorityFolder::open(&self.dir)?)
+    }
+
+    /// What became of the certificates before these, and when these end if that is not when they were to.
+    fn say_what_else(&self, made: &[Made]) {
+        let replaced = made.iter().filter_map(|made| made.replaced.as_ref());
+        let replaced: Vec<String> = replaced.map(CertificateNames::serial_text).collect();
+        if !replaced.is_empty() {
+            let dir = match self.dir.as_path() == Path::new(FOLDER) {
+                true => String::new(),
+                false => format!(" --dir {}", self.dir.display()),
+            };
+            eprintln!(
+                "the old certificates remain valid until they expire. When the new certificates are in \
+                 use, revoke the old ones: meridian pki revoke {}{dir}",
+                replaced.join(" ")
+            );
+        }
+        if let Some(end) = made.iter().find_map(|made| made.cut_at) {
+            eprintln!("valid only until {}, when the CA expires", moment::text(ms(end)));
+        }
+    }
+}
+
+/// Milliseconds since 1970.
+fn ms(at: SystemTime) -> u64 {
+    u64::try_from(at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+fn init(args: &Init) -> Outcome {
+    let dir = &args.ca.dir;
+    if AuthorityFolder::is_there(dir) {
+        return Err(Failure::input(format!(
+            "{} already contains a CA, and a new CA would invalidate the existing certificates; choose \
+             another --dir",
+            dir.display()
+        )));
+    }
+    let made = AuthorityFolder::found(dir, &args.trust_domain, args.valid_for)?;
+    eprintln!("{}: CA certificate; distribute it to all nodes and clients", made.certificate().display());
+    eprintln!(
+        "{}: CA private key; do not store it on a node, because the key can sign a certificate for any identity",
+        made.certificate().with_extension("key").display()
+    );
+    eprintln!("{}: certificate revocation list (empty)", made.revoked().display());
+    Ok(Exit::Ok)
+}
+
+/// What a `node.toml` says of nodes. It may name files that are to be made yet, so nothing else of it counts here.
+#[derive(Debug, Deserialize)]
+struct NodeFile {
+    node: Option<Own>,
+    cluster: Cluster,
+}
+
+#[derive(Debug, Deserialize)]
+struct Own {
+    id: u32,
+    advertise_client: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Cluster {
+    uuid: ClusterUuid,
+    #[serde(default)]
+    nodes: Vec<Entry>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Entry {
+    id: u32,
+    client: String,
+}
+
+/// A node, and where clients dial it.
+#[derive(Debug, PartialEq, Eq)]
+struct Wanted {
+    node: NodeName,
+    hosts: Vec<String>,
+}
+
+impl NodeFile {
+    fn read(path: &Path) -> Result<Self, Failure> {
+        let failed = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
+        let text = meridian_files::read_text(path).map_err(|error| failed(&error))?;
+        toml::from_str(&text).map_err(|error| failed(&error))
+    }
+
+    /// The nodes of these ids, or all.
+    fn wanted(&self, ids: &[u32]) -> Result<Vec<Wanted>, Failure> {
+        let cluster = self.cluster.uuid;
+        let added = self.node.as_ref().and_then(|own| Some((own.id, own.advertise_client.as_deref()?)));
+        let known = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(added);
+        let known: Vec<(u32, &str)> = known.collect();
+        let all: BTreeSet<u32> = known.iter().map(|(id, _)| *id).collect();
+        if let Some(id) = ids.iter().find(|id| !all.contains(id)) {
+            let all = all.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+            return Err(Failure::input(format!(
+                "node {id} is not in the configuration file, which lists nodes {all}"
+            )));
+        }
+        let wanted = known.into_iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
+        let wanted = wanted.map(|(id, client)| {
+            Ok(Wanted { node: NodeName { cluster, node: NodeId(id) }, hosts: vec![host(client)?] })
+        });
+        wanted.collect()
+    }
+}
+
+fn host(url: &str) -> Result<String, Failure> {
+    meridian_wire::endpoint(url).map_err(Failure::input)
+}
+
+fn issue_nodes(args: &Node) -> Outcome {
+    let wanted = match &args.config {
+        Some(file) => NodeFile::read(file)?.wanted(&args.nodes)?,
+        None => {
+            // clap has seen to it that it is there.
+            let cluster = args.cluster_uuid.unwrap_or_default();
+            let node = |id: &u32| Wanted { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
+            args.nodes.iter().map(node).collect()
+        }
+    };
+    let authority = args.signing.ca.open()?;
+    let mut all = Vec::new();
+    for Wanted { node, mut hosts } in wanted {
+        hosts.extend(args.host.iter().cloned());
+        let said = format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
+        for local in LOCAL.map(str::to_owned) {
+            if !hosts.contains(&local) {
+                hosts.push(local);
+            }
+        }
+        let into = args.signing.ca.dir.join(format!("node-{}", node.node));
+        all.extend(authority.issue_node(node, hosts, args.signing.valid_for, &into)?);
+        for file in [authority.certificate(), authority.revoked()] {
+            let to = into.join(file.file_name().unwrap_or_default());
+            std::fs::copy(&file, &to)
+                .map_err(|error| Failure::input(format!("{}: {error}", to.display())))?;
+        }
+        eprintln!("{}: {said}", into.display());
+    }
+    args.signing.ca.say_what_else(&all);
+    eprintln!(
+        "copy each directory to its node, next to node.toml, and name the copy `{BESIDE}`. Make the copy \
+         readable only by the node's user. Then add this to node.toml:"
+    );
+    output::text(&format!("\n[tls]\n{}", section()?))?;
+    Ok(Exit::Ok)
+}
+
+/// What a `node.toml` says of the certificates beside it, without what is so anyway.
+fn section() -> Result<String, Failure> {
+    let text =
+        |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
+    let said = text(&certificates::section(Path::new(BESIDE), Path::new(BESIDE)))?;
+    let unsaid = text(&TlsSection::default())?;
+    let lines = said.lines().filter(|line| !unsaid.lines().any(|unsaid| unsaid == *line));
+    Ok(lines.map(|line| format!("{line}\n")).collect())
+}
+
+/// Makes one certificate, and says where it is.
+fn issue(signing: &Signing, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
+    let authority = signing.ca.open()?;
+    let made = authority.issue(subject, signing.valid_for, name)?;
+    let files = made.files.clone();
+    let (certificate, key) = (files.certificate.unwrap_or_default(), files.key.unwrap_or_default());
+    eprintln!("{}: certificate", certificate.display());
+    eprintln!("{}: private key, readable only by you", key.display());
+    signing.ca.say_what_else(&[made]);
+    Ok((certificate, key))
+}
+
+fn issue_caller(args: &Caller, kind: &str, subject: fn(String) -> Subject) -> Outcome {
+    let name = args.name.strip_prefix(&format!("{kind}:")).unwrap_or(&args.name);
+    let principal =
+        PrincipalName::new(format!("{kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
+    let (certificate, key) = issue(&args.signing, &subject(name.to_owned()), &format!("{kind}-{name}"))?;
+    eprintln!(
+        "to authenticate as {}, use --tls-cert {} --tls-key {}",
+        principal.as_str(),
+        certificate.display(),
+        key.display()
+    );
+    Ok(Exit::Ok)
+}
+
+fn revoke(args: &Revoke) -> Outcome {
+    let authority = args.ca.open()?;
+    for names in authority.revoke(&args.certificates)? {
+        eprintln!("revoked the certificate of {names}, serial number {}", names.serial_text());
+    }
+    let list = authority.revoked();
+    eprintln!(
+        "updated {}. Nodes that read this file (tls.client_crl, tls.peer_crl) apply the change within \
+         seconds. Copy the file to all other nodes",
+        list.display()
+    );
+    Ok(Exit::Ok)
+}
+
+fn show(args: &Show) -> Outcome {
+    for file in &args.files {
+        let names = CertificateNames::of_file(file)?;
+        let (from, until) = (ms(names.not_before), ms(names.not_after));
+        let is_revoked = || certificates::is_revoked(file, &names);
+        let state = if is_revoked() { "revoked" } else { state(&names, SystemTime::now()) };
+        if args.json {
+            output::json(&serde_json::json!({
+                "file": file,
+                "for": names.to_string(),
+                "uris": names.uris,
+                "dns": names.dns,
+                "ips": names.ips,
+                "serial": names.serial_text(),
+                "not_before_ms": from,
+                "not_after_ms": until,
+                "state": state,
+            }))?;
+            continue;
+        }
+        output::line(format_args!(
+            "{}: {names}, {state}, from {} until {}, serial number {}",
+            file.display(),
+            moment::text(from),
+            moment::text(until),
+            names.serial_text()
+        ))?;
+    }
+    Ok(Exit::Ok)
+}
+
+/// Whether a certificate counts at a time.
+fn state(names: &CertificateNames, now: SystemTime) -> &'static str {
+    if now < names.not_before {
+        "not valid yet"
+    } else if now > names.not_after {
+        "expired"
+    } else {
+        "valid"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = r#"
+        [node]
+        id = 4
+        region = "us"
+        advertise_client = "https://d.example:7401"
+        [tls]
+        client_cert = "made/later.crt"
+        [cluster]
+        uuid = "0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21"
+        regions = []
+        nodes = [
+            { id = 1, region = "us", peer = "http://10.0.0.1:7501", client = "http://10.0.0.1:7401" },
+            { id = 2, region = "eu", peer = "http://b.example:7501", client = "https://b.example:7401" },
+        ]"#;
+
+    fn wanted(ids: &[u32]) -> Result<Vec<(u32, Vec<String>)>, String> {
+        let file: NodeFile = toml::from_str(FILE).unwrap();
+        let wanted = file.wanted(ids).map_err(|failure| failure.message)?;
+        Ok(wanted.into_iter().map(|wanted| (wanted.node.node.0, wanted.hosts)).collect())
+    }
+
+    #[test]
+    fn a_node_file_says_which_nodes_there_are_and_where_clients_dial_them() {
+        let host = |host: &str| vec![host.to_owned()];
+        let all = vec![(1, host("10.0.0.1")), (2, host("b.example")), (4, host("d.example"))];
+        assert_eq!(wanted(&[]), Ok(all));
+        assert_eq!(wanted(&[2]), Ok(vec![(2, host("b.example"))]));
+        assert!(wanted(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));
+    }
+
+    #[test]
+    fn what_is_issued_names_its_holder_until_it_is_revoked() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path().join("pki");
+        let line = |line: &str| {
+            let words = line.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
+            #[derive(clap::Parser)]
+            struct Line {
+                #[command(subcommand)]
+                command: Command,
+            }
+            let words = ["pki"].into_iter().chain(words);
+            run(<Line as clap::Parser>::try_parse_from(words).unwrap().command)
+                .map_err(|failure| failure.message)
+        };
+        assert!(line("issue service billing --dir DIR").unwrap_err().contains("meridian pki init"));
+        line("init --dir DIR").unwrap();
+        assert!(line("init --dir DIR").unwrap_err().contains("already contains a CA"));
+        line("issue service service:billing --dir DIR").unwrap();
+        line("issue user ada@example.com --dir DIR").unwrap();
+        line("issue server lb.example.com 10.0.0.9 --dir DIR").unwrap();
+        assert!(line("issue service no/name --dir DIR").unwrap_err().contains("invalid principal"));
+        let names = |file: &str| CertificateNames::of_file(&dir.join(file)).unwrap();
+        assert_eq!(names("service-billing.crt").caller().as_deref(), Some("service:billing"));
+        assert_eq!(names("user-ada@example.com.crt").caller().as_deref(), Some("user:ada@example.com"));
+        assert_eq!(names("server-lb.example.com.crt").to_string(), "lb.example.com, 10.0.0.9");
+
+        line("issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR")
+            .unwrap();
+        assert_eq!(names("node-3/peer.crt").node().unwrap().node, NodeId(3));
+        assert_eq!(names("node-3/client.crt").dns, ["c.example", "localhost"]);
+        assert!(dir.join("node-3/ca.crt").exists() && dir.join("node-3/ca.crl").exists());
+
+        let (billing, day) = (names("service-billing.crt"), Duration::from_secs(24 * 3600));
+        let states = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
+        assert_eq!(states.map(|at| state(&billing, at)), ["not valid yet", "valid", "expired"]);
+
+        let before = std::fs::read(dir.join("ca.crl")).unwrap();
+        let certificate = dir.join("service-billing.crt");
+        line(&format!("revoke {} --dir DIR", certificate.display())).unwrap();
+        line(&format!("init --dir {}", folder.path().join("other").display())).unwrap();
+        let elsewhere =
+            format!("revoke {} --dir {}", certificate.display(), folder.path().join("other").display());
+        assert!(line(&elsewhere).unwrap_err().contains("was not issued by the CA"));
+        assert_ne!(std::fs::read(dir.join("ca.crl")).unwrap(), before);
+        line("revoke node-3 user:ada@example.com --dir DIR").unwrap();
+        assert!(line("revoke node-4 --dir DIR").unwrap_err().contains("node-4: is not a file"));
+        line(&format!("show {}", certificate.display())).unwrap();
+    }
+}

@@ -1,0 +1,287 @@
+//! How a command ends.
+
+use std::io::Write as _;
+use std::sync::OnceLock;
+
+use meridian_sdk::{ConsumeError, GroupError, PublishError, Reason, SdkError};
+use meridian_tls::TlsError;
+use nix::sys::signal::{SigHandler, Signal, raise, signal};
+
+/// For `--help`.
+pub const TABLE: &str = "\
+Exit codes:
+  0    success
+  1    a check failed (verify: a mirror differs, lags or is unreachable; check, disk check, billing reconcile,
+       invoice replay: a problem was found)
+  2    usage error or invalid input (such as a file, line, name or limit)
+  3    the server rejected the request
+  4    no node responded in time
+  130  interrupted by Ctrl-C
+  143  terminated by SIGTERM";
+
+/// The same for what runs until it is told to end: then that is no failure.
+pub const SERVER_TABLE: &str = "\
+Exit codes:
+  0    clean shutdown, including after Ctrl-C or SIGTERM
+  2    usage error or invalid input (such as a setting, a directory or a port that is in use)
+  3    fatal error
+  4    a node crashed or did not become ready in time
+  130  interrupted before it was ready, or stopped immediately by a second signal";
+
+/// An exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// Done.
+    Ok = 0,
+    /// What was checked is not so.
+    NotSo = 1,
+    /// Usage, or bad input.
+    BadInput = 2,
+    /// The server refused.
+    Refused = 3,
+    /// No node answered in time.
+    Unreachable = 4,
+    /// Ended by Ctrl-C.
+    Interrupted = 130,
+    /// Ended by SIGTERM.
+    Terminated = 143,
+}
+
+/// Why a command did not do what it was asked.
+#[derive(Debug)]
+pub struct Failure {
+    /// How it ends.
+    pub exit: Exit,
+    /// What is wrong, and what to do. Empty: everything was said.
+    pub message: String,
+}
+
+/// What a command comes to.
+pub type Outcome = Result<Exit, Failure>;
+
+impl Failure {
+    /// Bad usage or input.
+    pub fn input(message: impl Into<String>) -> Self {
+        Self { exit: Exit::BadInput, message: message.into() }
+    }
+}
+
+/// What helps if the cluster does not know who calls, or this side not whom it calls: that is found out before anybody is asked.
+static HOW_TO_COME_IN: OnceLock<String> = OnceLock::new();
+
+/// Says what to add to a refusal for want of a key, a certificate or a CA.
+pub fn advise_strangers(advice: String) {
+    // All clients of a command come in alike.
+    let _ = HOW_TO_COME_IN.set(advice);
+}
+
+impl From<SdkError> for Failure {
+    fn from(error: SdkError) -> Self {
+        Self { exit: of_client(&error), message: told(&error, Some(&error), HOW_TO_COME_IN.get()) }
+    }
+}
+
+impl From<PublishError> for Failure {
+    fn from(error: PublishError) -> Self {
+        let of_client = if let PublishError::Client(error) = &error { Some(error) } else { None };
+        Self { exit: of_publish(&error), message: told(&error, of_client, HOW_TO_COME_IN.get()) }
+    }
+}
+
+/// What went wrong, what to look for in the audit stream, and what helps a stranger.
+fn told(error: &dyn std::error::Error, of_client: Option<&SdkError>, advice: Option<&String>) -> String {
+    let (id, is_stranger) = match of_client {
+        Some(SdkError::Refused(refused)) => (refused.request_id(), refused.reason == Reason::Unauthenticated),
+        Some(SdkError::Foreign { code, .. }) => (None, code.is_empty()),
+        _ => (None, false),
+    };
+    let mut text = error.to_string();
+    if let Some(id) = id {
+        text += &format!("\nrequest id: {id}");
+    }
+    if let Some(advice) = advice.filter(|_| is_stranger) {
+        text += &format!("\n{advice}");
+    }
+    text
+}
+
+impl From<ConsumeError> for Failure {
+    fn from(error: ConsumeError) -> Self {
+        let exit = match &error {
+            ConsumeError::Client(error) => of_client(error),
+            ConsumeError::OtherStream { .. } => Exit::BadInput,
+            ConsumeError::Hole { .. } | ConsumeError::Damaged { .. } => Exit::NotSo,
+            ConsumeError::Protocol(_) => Exit::Refused,
+        };
+        let of_client = if let ConsumeError::Client(error) = &error { Some(error) } else { None };
+        Self { exit, message: told(&error, of_client, HOW_TO_COME_IN.get()) }
+    }
+}
+
+impl From<TlsError> for Failure {
+    fn from(error: TlsError) -> Self {
+        Self::input(error.to_string())
+    }
+}
+
+impl From<GroupError> for Failure {
+    fn from(error: GroupError) -> Self {
+        match error {
+            GroupError::Client(error) => error.into(),
+            GroupError::Consume(error) => error.into(),
+            error => Self { exit: Exit::Refused, message: error.to_string() },
+        }
+    }
+}
+
+/// The exit code of a client's error.
+pub fn of_client(error: &SdkError) -> Exit {
+    match error {
+        SdkError::NoEndpoints | SdkError::Endpoint { .. } | SdkError::Name(_) => Exit::BadInput,
+        SdkError::Refused(error) if is_bad_input(error.reason) => Exit::BadInput,
+        SdkError::Refused(_) | SdkError::Foreign { .. } | SdkError::Protocol(_) => Exit::Refused,
+        SdkError::Unreachable { .. } => Exit::Unreachable,
+    }
+}
+
+/// Whether the server refuses what was given, whatever its state: the same as what is refused before it is asked.
+fn is_bad_input(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::InvalidArgument
+            | Reason::BadName
+            | Reason::BadPartitionCount
+            | Reason::BadCursor
+            | Reason::BadRateCard
+    )
+}
+
+fn of_publish(error: &PublishError) -> Exit {
+    match error {
+        PublishError::Client(error) => of_client(error),
+        PublishError::Event(_) | PublishError::NoSuchPartition { .. } => Exit::BadInput,
+        PublishError::Abandoned { earlier, .. } => of_publish(earlier),
+        PublishError::Stalled { .. } => Exit::Unreachable,
+        PublishError::ProducerExpired { .. }
+        | PublishError::ProducerFenced { .. }
+        | PublishError::OutOfSequence { .. }
+        | PublishError::Refused { .. }
+        | PublishError::Protocol(_)
+        | PublishError::Closed => Exit::Refused,
+    }
+}
+
+/// Says what went wrong, and ends the process.
+pub fn finish(outcome: Outcome) -> ! {
+    let exit = match outcome {
+        Ok(exit) => exit,
+        Err(failure) => {
+            if !failure.message.is_empty() {
+                eprintln!("meridian: {}", failure.message);
+            }
+            failure.exit
+        }
+    };
+    if exit == Exit::Terminated {
+        end_terminated();
+    }
+    // Half a line may wait for its end.
+    let _ = std::io::stdout().flush();
+    end_at_once(exit)
+}
+
+/// Ends the process as it stands. What an orderly exit runs, RocksDB's destructors among it, aborts where threads still use it.
+#[allow(unsafe_code, reason = "the standard library has no exit without destructors")]
+pub fn end_at_once(exit: Exit) -> ! {
+    // SAFETY: it takes a number and does not return; nothing of this process is used after it.
+    unsafe { nix::libc::_exit(exit as i32) }
+}
+
+/// Ends the process by SIGTERM, as if it had not been caught: service managers tell that from an exit code.
+#[allow(unsafe_code, reason = "the standard library sets no signal handlers")]
+pub fn end_terminated() {
+    // SAFETY: no handler is set but the system's own.
+    if unsafe { signal(Signal::SIGTERM, SigHandler::SigDfl) }.is_ok() {
+        let _ = raise(Signal::SIGTERM);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use meridian_sdk::{ApiError, Reason, Stored};
+
+    use super::*;
+
+    #[test]
+    fn each_kind_of_error_has_its_code() {
+        let refused = SdkError::Refused(ApiError::new(Reason::StreamNotFound, "no stream of that name"));
+        let unreachable =
+            SdkError::Unreachable { endpoints: "a".into(), waited: Duration::ZERO, last: "b".into() };
+        assert_eq!(Failure::from(refused.clone()).exit, Exit::Refused);
+        let limit = SdkError::Refused(ApiError::new(Reason::BadPartitionCount, "at most 1024"));
+        assert_eq!(Failure::from(limit).exit, Exit::BadInput);
+        assert_eq!(Failure::from(unreachable).exit, Exit::Unreachable);
+        assert_eq!(Failure::from(SdkError::NoEndpoints).exit, Exit::BadInput);
+        assert_eq!(Failure::from(PublishError::Client(refused.clone())).exit, Exit::Refused);
+        let abandoned = PublishError::Abandoned {
+            earlier: std::sync::Arc::new(PublishError::Stalled {
+                waited: Duration::ZERO,
+                events: 1,
+                sent: 1,
+                last: String::new(),
+                stored: Stored::Unknown,
+            }),
+            stored: Stored::Unknown,
+        };
+        assert_eq!(Failure::from(abandoned).exit, Exit::Unreachable);
+    }
+
+    #[test]
+    fn a_refusal_is_told_with_the_id_of_its_request() {
+        let refused = ApiError::new(Reason::PermissionDenied, "no").with("request_id", "7f");
+        for failure in [
+            Failure::from(SdkError::Refused(refused.clone())),
+            Failure::from(PublishError::Client(SdkError::Refused(refused.clone()))),
+            Failure::from(ConsumeError::Client(SdkError::Refused(refused))),
+        ] {
+            assert_eq!(failure.message, "PERMISSION_DENIED: no\nrequest id: 7f");
+        }
+    }
+
+    #[test]
+    fn who_is_not_known_hears_what_would_help() {
+        let advice = "add --context prod".to_owned();
+        let said =
+            |error: SdkError| told(&error, Some(&error), Some(&advice)).ends_with(&format!("\n{advice}"));
+        let foreign =
+            |code: &str| SdkError::Foreign { endpoints: "a".into(), code: code.into(), message: "b".into() };
+        assert!(said(SdkError::Refused(ApiError::new(Reason::Unauthenticated, "no"))));
+        assert!(said(foreign("")), "its CA is not trusted");
+        assert!(!said(SdkError::Refused(ApiError::new(Reason::PermissionDenied, "no"))));
+        assert!(!said(foreign("NotFound")));
+    }
+
+    #[test]
+    fn a_server_that_ends_as_it_is_told_has_not_failed() {
+        for exit in [Exit::Ok, Exit::BadInput, Exit::Refused, Exit::Unreachable, Exit::Interrupted] {
+            assert!(SERVER_TABLE.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
+        }
+    }
+
+    #[test]
+    fn the_table_names_every_code() {
+        for exit in [
+            Exit::Ok,
+            Exit::NotSo,
+            Exit::BadInput,
+            Exit::Refused,
+            Exit::Unreachable,
+            Exit::Interrupted,
+            Exit::Terminated,
+        ] {
+            assert!(TABLE.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
+        }
+    }
+}

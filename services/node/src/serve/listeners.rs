@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use super::error::ServeError;
 use crate::config::NodeConfig;
 use crate::peer_dialer::with_causes;
-use crate::socket_buffers::widen_sending;
+use meridian_wan::socket_buffers::widen_sending;
 
 /// How long a node waits for an address of its own to be there, and how often it looks.
 const ADDRESS_WITHIN: Duration = Duration::from_secs(15);

@@ -28,7 +28,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(founders: usize) -> Self {
-        Self { uuid: uuid::Uuid::new_v4(), founders, ports: meridian_node::dev::free_ports(9).unwrap() }
+        Self { uuid: uuid::Uuid::new_v4(), founders, ports: meridian_node::ports::free(9).unwrap() }
     }
 
     /// The client, peer and admin addresses of slot 1, 2 or 3.

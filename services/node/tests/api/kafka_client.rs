@@ -22,7 +22,7 @@ const PRODUCE_VERSION: i16 = 9;
 /// Gives a node a Kafka listener.
 pub fn with_kafka(config: &mut NodeConfig) {
     let taken = [config.listen.client, config.listen.peer, config.listen.admin];
-    let ports = meridian_node::dev::free_ports(taken.len() + 1).unwrap();
+    let ports = meridian_node::ports::free(taken.len() + 1).unwrap();
     let mut addresses = ports.into_iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
     config.listen.kafka = addresses.find(|address| !taken.contains(address));
 }

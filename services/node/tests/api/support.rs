@@ -300,7 +300,7 @@ pub fn events(channel: Channel) -> EventServiceClient<Channel> {
 
 /// Of the first nodes of a cluster, one a region.
 fn configs(names: &[&str]) -> Vec<NodeConfig> {
-    let ports = meridian_node::dev::free_ports(3 * names.len()).unwrap();
+    let ports = meridian_node::ports::free(3 * names.len()).unwrap();
     let mut configs: Vec<NodeConfig> = (1..)
         .zip(names)
         .zip(ports.chunks(3))

@@ -4,16 +4,18 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-/// The files with the services of the client listener.
+mod codegen;
+
+/// The files with the services of the client listener, in the order of docs/reference/permissions.md.
 const CLIENTS: [&str; 8] = [
-    "access.proto",
-    "backup.proto",
-    "billing.proto",
-    "cluster.proto",
     "events.proto",
+    "streams.proto",
     "groups.proto",
     "queues.proto",
-    "streams.proto",
+    "backup.proto",
+    "cluster.proto",
+    "access.proto",
+    "billing.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -29,8 +31,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(&files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let clients = protox::compile(CLIENTS.map(|file| folder.join(file)), [&root])?;
-    std::fs::write(out.join("client_descriptors.bin"), clients.encode_to_vec())?;
+    let mut clients = protox::Compiler::new([&root])?;
+    clients
+        .include_source_info(true)
+        .include_imports(true)
+        .open_files(CLIENTS.map(|file| folder.join(file)))?;
+    std::fs::write(out.join("client_descriptors.bin"), clients.file_descriptor_set().encode_to_vec())?;
+
+    // Only the pool has the method options: a `FileDescriptorSet` drops extensions.
+    let pool = clients.descriptor_pool();
+    let mut methods = Vec::new();
+    for name in CLIENTS {
+        let file = pool.get_file_by_name(&format!("meridian/v1/{name}")).ok_or(name)?;
+        for service in file.services() {
+            methods.extend(service.methods());
+        }
+    }
+    std::fs::write(out.join("call_tables.rs"), codegen::call_tables(&methods))?;
+    std::fs::write(out.join("audit.rs"), codegen::audit_functions(&methods)?)?;
+
     // Implements `Rpc` for the request of each unary method.
     let mut rpcs = Vec::new();
     for service in clients.file.iter().flat_map(|file| &file.service) {

@@ -1,4 +1,4 @@
-//! What each call of the client listener needs: the one table, which the gateway acts on and the manual is made from.
+//! The permission that each call of the client listener requires, from the `access` and `audit` options of the proto methods.
 
 use crate::Permission;
 
@@ -65,111 +65,17 @@ pub fn needs_of(path: &str) -> Option<Needs> {
     Call::of(path).map(|call| call.needs)
 }
 
-const fn named(path: &'static str) -> Call {
-    Call { path, needs: Needs::Name, is_change: false }
+macro_rules! call_table {
+    (@needs) => { Needs::Name };
+    (@needs $permission:ident $scope:ident) => { Needs::Permission(Permission::$permission, Scope::$scope) };
+    ($($path:literal, $is_change:literal, [$($needs:ident)*];)*) => {
+        /// Every call of the client listener except health checks and reflection, which reveal nothing about the cluster.
+        pub const CALLS: &[Call] =
+            &[$(Call { path: $path, needs: call_table!(@needs $($needs)*), is_change: $is_change },)*];
+    };
 }
 
-const fn call(path: &'static str, permission: Permission, scope: Scope) -> Call {
-    Call { path, needs: Needs::Permission(permission, scope), is_change: false }
-}
-
-const fn change(path: &'static str, permission: Permission, scope: Scope) -> Call {
-    Call { path, needs: Needs::Permission(permission, scope), is_change: true }
-}
-
-use Permission::{Consume, ManageAccess, ManageBilling, ManageStreams, Operate, Publish, View};
-use Scope::{Cluster, Grant, Group, Owned, Rows, Stream, Tenant, Used};
-
-/// Every call of the client listener but those of health and reflection, which say nothing of the cluster.
-pub const CALLS: &[Call] = &[
-    call("/meridian.v1.EventService/Publish", Publish, Stream),
-    call("/meridian.v1.EventService/PublishBatches", Publish, Stream),
-    named("/meridian.v1.EventService/InitProducer"),
-    call("/meridian.v1.EventService/Subscribe", Consume, Stream),
-    call("/meridian.v1.EventService/Read", Consume, Stream),
-    call("/meridian.v1.EventService/Latest", Consume, Stream),
-    call("/meridian.v1.EventService/AwaitDurable", Publish, Stream),
-    change("/meridian.v1.StreamService/CreateStream", ManageStreams, Stream),
-    call("/meridian.v1.StreamService/GetStream", View, Stream),
-    call("/meridian.v1.StreamService/ListStreams", View, Rows),
-    change("/meridian.v1.StreamService/UpdateStream", ManageStreams, Stream),
-    change("/meridian.v1.StreamService/DeleteStream", ManageStreams, Stream),
-    change("/meridian.v1.StreamService/TrimStream", ManageStreams, Stream),
-    call("/meridian.v1.StreamService/ListDeletions", ManageStreams, Tenant),
-    change("/meridian.v1.StreamService/SettleDeletion", ManageStreams, Tenant),
-    call("/meridian.v1.GroupService/Heartbeat", Consume, Group),
-    call("/meridian.v1.GroupService/Commit", Consume, Group),
-    change("/meridian.v1.GroupService/CreateGroup", Consume, Group),
-    change("/meridian.v1.GroupService/UpdateGroup", Consume, Group),
-    call("/meridian.v1.GroupService/GetGroup", View, Group),
-    call("/meridian.v1.GroupService/ListGroups", View, Rows),
-    change("/meridian.v1.GroupService/ResetGroup", Consume, Group),
-    change("/meridian.v1.GroupService/DeleteGroup", Consume, Group),
-    change("/meridian.v1.QueueService/PutQueue", Consume, Group),
-    call("/meridian.v1.QueueService/Receive", Consume, Group),
-    call("/meridian.v1.QueueService/Settle", Consume, Group),
-    call("/meridian.v1.QueueService/GetQueuedEvent", View, Group),
-    change("/meridian.v1.QueueService/Redrive", Consume, Group),
-    call("/meridian.v1.BackupService/GetGroupState", Consume, Group),
-    change("/meridian.v1.BackupService/RestoreQueue", Consume, Group),
-    change("/meridian.v1.BackupService/RestoreInvoiceNumbers", ManageBilling, Cluster),
-    named("/meridian.v1.ClusterService/GetTopology"),
-    call("/meridian.v1.ClusterService/GetLag", View, Cluster),
-    call("/meridian.v1.ClusterService/GetWorld", View, Cluster),
-    call("/meridian.v1.ClusterService/GetNode", View, Cluster),
-    call("/meridian.v1.ClusterService/ListLanes", View, Stream),
-    call("/meridian.v1.ClusterService/GetRetention", View, Stream),
-    call("/meridian.v1.ClusterService/ListGaps", View, Rows),
-    change("/meridian.v1.ClusterService/SkipTransactions", ManageStreams, Stream),
-    call("/meridian.v1.ClusterService/DigestLane", View, Stream),
-    call("/meridian.v1.ClusterService/DigestLanes", View, Stream),
-    named("/meridian.v1.ClusterService/ListShards"),
-    change("/meridian.v1.ClusterService/AddNode", Operate, Cluster),
-    change("/meridian.v1.ClusterService/DrainNode", Operate, Cluster),
-    change("/meridian.v1.ClusterService/RemoveNode", Operate, Cluster),
-    change("/meridian.v1.ClusterService/MoveShard", Operate, Cluster),
-    change("/meridian.v1.ClusterService/SetReplication", Operate, Cluster),
-    change("/meridian.v1.ClusterService/RestoreRegion", Operate, Cluster),
-    named("/meridian.v1.AccessService/WhoAmI"),
-    named("/meridian.v1.AccessService/CheckAccess"),
-    change("/meridian.v1.AccessService/CreateTenant", ManageAccess, Cluster),
-    call("/meridian.v1.AccessService/ListTenants", View, Rows),
-    change("/meridian.v1.AccessService/DeleteTenant", ManageAccess, Cluster),
-    change("/meridian.v1.AccessService/CreateServiceAccount", ManageAccess, Cluster),
-    call("/meridian.v1.AccessService/ListServiceAccounts", ManageAccess, Cluster),
-    change("/meridian.v1.AccessService/DeleteServiceAccount", ManageAccess, Cluster),
-    change("/meridian.v1.AccessService/SetHomeTenant", ManageAccess, Cluster),
-    call("/meridian.v1.AccessService/ListHomeTenants", ManageAccess, Cluster),
-    change("/meridian.v1.AccessService/CreateApiKey", ManageAccess, Cluster),
-    call("/meridian.v1.AccessService/ListApiKeys", ManageAccess, Cluster),
-    change("/meridian.v1.AccessService/RevokeApiKey", ManageAccess, Cluster),
-    change("/meridian.v1.AccessService/CreateGrant", ManageAccess, Grant),
-    call("/meridian.v1.AccessService/ListGrants", ManageAccess, Rows),
-    change("/meridian.v1.AccessService/DeleteGrant", ManageAccess, Grant),
-    change("/meridian.v1.BillingService/StartMetering", ManageBilling, Cluster),
-    named("/meridian.v1.BillingService/GetMetering"),
-    change("/meridian.v1.BillingService/PutOrganisation", ManageBilling, Cluster),
-    call("/meridian.v1.BillingService/ListOrganisations", ManageBilling, Owned),
-    change("/meridian.v1.BillingService/DeleteOrganisation", ManageBilling, Cluster),
-    change("/meridian.v1.BillingService/PutQuota", ManageBilling, Cluster),
-    call("/meridian.v1.BillingService/ListQuotas", ManageBilling, Used),
-    change("/meridian.v1.BillingService/DeleteQuota", ManageBilling, Cluster),
-    change("/meridian.v1.BillingService/PutBudget", ManageBilling, Owned),
-    call("/meridian.v1.BillingService/ListBudgets", ManageBilling, Owned),
-    change("/meridian.v1.BillingService/DeleteBudget", ManageBilling, Owned),
-    change("/meridian.v1.BillingService/PutRateCard", ManageBilling, Cluster),
-    call("/meridian.v1.BillingService/ListRateCards", ManageBilling, Owned),
-    change("/meridian.v1.BillingService/DeleteRateCard", ManageBilling, Cluster),
-    call("/meridian.v1.BillingService/GetUsage", ManageBilling, Used),
-    call("/meridian.v1.BillingService/GetCost", ManageBilling, Owned),
-    call("/meridian.v1.BillingService/GetInvoice", ManageBilling, Owned),
-    call("/meridian.v1.BillingService/ListInvoices", ManageBilling, Owned),
-    change("/meridian.v1.BillingService/SealInvoices", ManageBilling, Cluster),
-    change("/meridian.v1.BillingService/CreateCreditNote", ManageBilling, Cluster),
-    call("/meridian.v1.BillingService/CheckInvoice", ManageBilling, Owned),
-    call("/meridian.v1.BillingService/ListLineFrames", ManageBilling, Owned),
-    call("/meridian.v1.BillingService/GetReconciliation", ManageBilling, Cluster),
-];
+meridian_wire::with_client_calls!(call_table);
 
 #[cfg(test)]
 mod tests {
@@ -194,7 +100,7 @@ mod tests {
         let known: BTreeSet<String> = CALLS.iter().map(|call| call.path.to_owned()).collect();
         assert_eq!(known.len(), CALLS.len(), "a call has one line");
         let missing: Vec<_> = served.difference(&known).collect();
-        assert!(missing.is_empty(), "say in CALLS what these need: {missing:?}");
+        assert!(missing.is_empty(), "add `option (access)` to these methods in proto/: {missing:?}");
         let gone: Vec<_> = known.difference(&served).collect();
         assert!(gone.is_empty(), "nobody serves these: {gone:?}");
     }
@@ -223,7 +129,10 @@ mod tests {
             let method = name.split_once('.').expect("a service and its method").1;
             // Of leases, which are no settings.
             let asks = method == "Settle" || ASKS.iter().any(|verb| method.starts_with(verb));
-            assert_eq!(call.is_change, !asks, "{name}: `change` in CALLS, or a verb that only asks");
+            assert_eq!(
+                call.is_change, !asks,
+                "{name}: add `option (audit)` in proto/, or use a read-only verb"
+            );
         }
     }
 }

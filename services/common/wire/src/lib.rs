@@ -1,6 +1,7 @@
 //! What is said between processes: the generated protobuf, its conversions to `types`, and the one table from errors to
 //! gRPC status. Makes no decision: it translates.
 
+pub mod audit;
 mod codec;
 mod connected_node;
 mod convert;
@@ -25,6 +26,9 @@ pub use rpc::Rpc;
 pub mod v1 {
     tonic::include_proto!("meridian.v1");
 }
+
+// The macros `with_client_calls!` and `with_billing_methods!`.
+include!(concat!(env!("OUT_DIR"), "/call_tables.rs"));
 
 /// The compiled descriptors of `meridian.v1`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -95,6 +95,8 @@ fn compare(old: &FileDescriptorSet, new: &FileDescriptorSet) -> (Vec<String>, Ve
 
 fn current() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("the build's own descriptors");
+    // The imported `descriptor.proto` belongs to the protobuf compiler.
+    set.file.retain(|file| file.package() != "google.protobuf");
     for file in &mut set.file {
         file.source_code_info = None;
     }

@@ -1,0 +1,216 @@
+//! Generates the table of permissions, the audit functions and the billing dispatch from the proto methods and their options.
+//!
+//! The options are documented in `common.proto`.
+
+use protox::prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
+
+/// The value of a method option: an `AccessRule` or an `AuditRule`.
+struct Rule(DynamicMessage);
+
+impl Rule {
+    fn of(method: &MethodDescriptor, option: &str) -> Option<Self> {
+        let extension = method.parent_pool().get_extension_by_name(&format!("meridian.v1.{option}"))?;
+        let options = method.options();
+        let rule = options.get_extension(&extension).as_message().cloned()?;
+        options.has_extension(&extension).then_some(Self(rule))
+    }
+
+    fn text(&self, field: &str) -> String {
+        let value = self.0.get_field_by_name(field).expect("a field of the rule");
+        value.as_str().expect("a string").to_owned()
+    }
+
+    fn list(&self, field: &str) -> Vec<String> {
+        let value = self.0.get_field_by_name(field).expect("a field of the rule");
+        let items = value.as_list().expect("a repeated field");
+        items.iter().filter_map(|item| item.as_str()).map(str::to_owned).collect()
+    }
+}
+
+fn http_path(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
+/// Converts `manage-streams` to `ManageStreams`.
+fn camel_case(name: &str) -> String {
+    name.split('-')
+        .filter(|word| !word.is_empty())
+        .map(|word| word[..1].to_uppercase() + &word[1..])
+        .collect()
+}
+
+/// Converts `PutBudget` to `put_budget`.
+fn snake_case(name: &str) -> String {
+    let mut snake = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && !snake.is_empty() {
+            snake.push('_');
+        }
+        snake.push(letter.to_ascii_lowercase());
+    }
+    snake
+}
+
+/// Generates macros that pass a table of methods to another macro. A method without the `access` option is left out of the
+/// permissions, so nodes reject it and a test of `meridian-access` fails.
+pub fn call_tables(methods: &[MethodDescriptor]) -> String {
+    let (mut calls, mut billing) = (String::new(), String::new());
+    for method in methods {
+        if let Some(access) = Rule::of(method, "access") {
+            let needs = if access.0.has_field_by_name("any_principal") {
+                String::new()
+            } else {
+                // An empty pair would allow every principal.
+                let (permission, scope) = (access.text("permission"), access.text("scope"));
+                assert!(
+                    !permission.is_empty() && !scope.is_empty(),
+                    "{}: option (access) needs `permission` and `scope`, or `any_principal`",
+                    method.full_name()
+                );
+                format!("{} {}", camel_case(&permission), camel_case(&scope))
+            };
+            calls +=
+                &format!("{:?}, {}, [{needs}];\n", http_path(method), Rule::of(method, "audit").is_some());
+        }
+        if method.parent_service().name() == "BillingService" {
+            let (input, output) = (method.input(), method.output());
+            billing += &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
+        }
+    }
+    let table = |name: &str, row: &str, rows: &str| {
+        format!(
+            "/// Invokes the given macro with one row for each method: `{row}`\n#[macro_export]\n\
+             macro_rules! {name} {{ ($callback:ident) => {{ $callback! {{\n{rows}}} }}; }}\n"
+        )
+    };
+    table("with_client_calls", "\"path\", is_audited, [Permission Scope];", &calls)
+        + &table("with_billing_methods", "method_name(Request) -> Response;", &billing)
+}
+
+/// Generates `summarise_request` and `is_unchanged` for `src/audit.rs`.
+pub fn audit_functions(methods: &[MethodDescriptor]) -> Result<String, String> {
+    let (mut requests, mut responses) = (String::new(), String::new());
+    for method in methods {
+        let (Some(access), Some(audit)) = (Rule::of(method, "access"), Rule::of(method, "audit")) else {
+            continue;
+        };
+        let path = http_path(method);
+        let summary = summary_code(&method.input(), &access, &audit);
+        let summary =
+            summary.map_err(|error| format!("invalid options of {}: {error}", method.full_name()))?;
+        requests += &format!("{path:?} => {{\n{summary}}}\n");
+        for (option, negation) in [("changed_if", "!"), ("unchanged_if", "")] {
+            let (field, output) = (audit.text(option), method.output());
+            if !field.is_empty() {
+                let value = format!("decode::<v1::{}>(message)?.r#{field}", output.name());
+                responses += &format!("{path:?} => {negation}is_set(&{value}),\n");
+            }
+        }
+    }
+    Ok(format!(
+        "pub fn summarise_request(path: &str, message: Bytes) -> Result<Option<RequestSummary>, ApiError> {{\n\
+         let mut details = Value::Null;\n\
+         let (resource, target) = match path {{\n{requests}_ => return Ok(None),\n}};\n\
+         Ok(Some(RequestSummary {{ resource, target, details }}))\n}}\n\
+         pub fn is_unchanged(path: &str, message: Bytes) -> Result<bool, ApiError> {{\n\
+         Ok(match path {{\n{responses}_ => false,\n}})\n}}\n"
+    ))
+}
+
+/// Generates a block that decodes `message`, fills `details`, and evaluates to the resource and the target.
+fn summary_code(request: &MessageDescriptor, access: &Rule, audit: &Rule) -> Result<String, String> {
+    let mut code = format!("let request: v1::{} = decode(message)?;\n", request.name());
+    for option in ["details", "details_if_set", "counts"] {
+        for entry in audit.list(option) {
+            let (key, path) = match entry.split_once('=') {
+                Some((key, path)) => (Some(key), path),
+                None => (None, entry.as_str()),
+            };
+            for (expression, field) in resolve_path(request, path)? {
+                let detail = format!("details[{:?}]", key.unwrap_or(field.name()));
+                code += &match option {
+                    "details" => format!("{detail} = {};\n", json_code(&expression, &field)),
+                    "counts" => format!("{detail} = json!({expression}.len());\n"),
+                    _ => format!(
+                        "if is_set(&{expression}) {{ {detail} = {}; }}\n",
+                        json_code(&expression, &field)
+                    ),
+                };
+            }
+        }
+    }
+
+    let read = |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
+    let resource = match access.text("scope").as_str() {
+        "cluster" => "Cluster".to_owned(),
+        "tenant" => format!("Tenant({}.clone())", read("tenant")?),
+        "stream" => format!("Stream({}.clone())", read("stream")?),
+        "group" => format!("Group({}.clone(), {}.clone())", read("stream")?, read("group")?),
+        "grant" => format!("Grant({}.clone())", read("grant.resource")?),
+        "owned" => format!("Organisation({}.clone())", read(&access.text("organisation"))?),
+        scope => return Err(format!("an audited method cannot have the scope {scope:?}")),
+    };
+
+    // Split at the braces, the template alternates between literal text and paths.
+    let (mut template, mut arguments) = (String::new(), String::new());
+    for (index, part) in audit.text("target").split(['{', '}']).enumerate() {
+        if index % 2 == 0 {
+            template += part;
+        } else {
+            template += "{}";
+            arguments += &format!(", {}", read(part)?);
+        }
+    }
+    code += &format!("(RequestResource::{resource}, format!({template:?}{arguments}))\n");
+    Ok(code)
+}
+
+/// Returns the fields that `path` names, each with a Rust expression that reads it from `request`. An absent message reads as its default.
+fn resolve_path(request: &MessageDescriptor, path: &str) -> Result<Vec<(String, FieldDescriptor)>, String> {
+    let (mut message, mut expression, mut name) = (request.clone(), "request".to_owned(), path);
+    while let Some((parent, rest)) = name.split_once('.') {
+        let Some(Kind::Message(nested)) = message.get_field_by_name(parent).map(|field| field.kind()) else {
+            return Err(format!("{} has no message field {parent:?}", message.name()));
+        };
+        expression += &format!(".r#{parent}.clone().unwrap_or_default()");
+        (message, name) = (nested, rest);
+    }
+    let fields = message.fields().filter(|field| name == "*" || field.name() == name);
+    let fields: Vec<_> = fields.map(|field| (format!("{expression}.r#{}", field.name()), field)).collect();
+    if fields.is_empty() { Err(format!("{} has no field {name:?}", message.name())) } else { Ok(fields) }
+}
+
+/// Generates an expression that converts a field to JSON. A message becomes an object with all of its fields. An enum becomes the
+/// lower-case name of its value, or null if it is unspecified or unknown.
+fn json_code(expression: &str, field: &FieldDescriptor) -> String {
+    match field.kind() {
+        Kind::Message(entry) if field.is_map() => {
+            let value = match entry.map_entry_value_field().kind() {
+                Kind::Message(message) => object_code("item", &message),
+                _ => "json!(item)".to_owned(),
+            };
+            format!(
+                "Value::Object({expression}.iter().map(|(key, item)| (key.to_string(), {value})).collect())"
+            )
+        }
+        Kind::Message(message) => object_code(&format!("{expression}.clone().unwrap_or_default()"), &message),
+        Kind::Enum(values) => {
+            let prefix = snake_case(values.name()) + "_";
+            let mut arms = String::new();
+            for value in values.values().filter(|value| value.number() != 0) {
+                let name = value.name().to_lowercase();
+                arms +=
+                    &format!("Some({}) => json!({:?}), ", value.number(), name.trim_start_matches(&prefix));
+            }
+            format!("match Option::<i32>::from({expression}) {{ {arms}_ => Value::Null }}")
+        }
+        _ => format!("json!({expression})"),
+    }
+}
+
+fn object_code(expression: &str, message: &MessageDescriptor) -> String {
+    let member = |field: FieldDescriptor| {
+        format!("{:?}: ({}), ", field.name(), json_code(&format!("{expression}.r#{}", field.name()), &field))
+    };
+    format!("json!({{ {} }})", message.fields().map(member).collect::<String>())
+}

@@ -24,7 +24,7 @@ const NOT_IN_RULES: &[&str] =
 pub const RULES: &[Rule] = &[
     Rule { name: "meridian-types", may_import: &[], never: NOT_IN_RULES },
     Rule { name: "meridian-files", may_import: &[], never: NOT_IN_RULES },
-    Rule { name: "meridian-access", may_import: &["meridian-types"], never: NOT_IN_RULES },
+    Rule { name: "meridian-access", may_import: &["meridian-types", "meridian-wire"], never: NOT_IN_RULES },
     Rule { name: "meridian-console", may_import: &[], never: NOT_IN_RULES },
     Rule {
         name: "meridian-tls",

@@ -52,15 +52,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // Implements `Rpc` for the request of each unary method.
     let mut rpcs = Vec::new();
-    for service in clients.file.iter().flat_map(|file| &file.service) {
-        for method in service.method.iter().filter(|m| !m.client_streaming() && !m.server_streaming()) {
-            let path = format!("/meridian.v1.{}/{}", service.name(), method.name());
-            let [request, response] =
-                [method.input_type(), method.output_type()].map(|name| name.replace(".meridian.v1.", "v1::"));
-            rpcs.push(format!(
-                "impl Rpc for {request} {{ const PATH: &'static str = {path:?}; type Response = {response}; }}"
-            ));
-        }
+    for method in
+        methods.iter().filter(|method| !method.is_client_streaming() && !method.is_server_streaming())
+    {
+        let (path, request, response) = (codegen::http_path(method), method.input(), method.output());
+        rpcs.push(format!(
+            "impl Rpc for v1::{} {{ const PATH: &'static str = {path:?}; type Response = v1::{}; }}",
+            request.name(),
+            response.name()
+        ));
     }
     std::fs::write(out.join("rpcs.rs"), rpcs.join("\n"))?;
     tonic_prost_build::configure()

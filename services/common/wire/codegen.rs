@@ -27,7 +27,7 @@ impl Rule {
     }
 }
 
-fn http_path(method: &MethodDescriptor) -> String {
+pub fn http_path(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 

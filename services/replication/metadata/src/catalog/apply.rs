@@ -9,10 +9,14 @@ use meridian_types::{
 };
 
 use super::access_changes::own_tenant;
+use super::audit::change_audit;
+use super::billing_changes::change_billing;
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
+use super::deletions::{note_deletion, settle_deletion};
 use super::fields::{bad_name, check_labels};
 use super::metering::Life;
 use super::nodes::check_node;
+use super::quotas::{check_quota, count_partitions};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
@@ -110,13 +114,13 @@ impl Catalog {
             Change::DeleteStream(id) => self.delete_stream(id, at),
             Change::TrimStream(before) => self.trim_stream(&before),
             Change::NoteTrimTimes(times) => self.note_trim_times(times),
-            Change::SettleDeletion(settle) => self.settle_deletion(settle),
+            Change::SettleDeletion(settle) => settle_deletion(self, settle),
             Change::RegisterNode(node) => self.register_node(node),
             Change::RemoveNode(id) => self.remove_node(id),
             Change::RestoreRegion(restore) => self.restore_region(restore),
             Change::ChangeAccess(change) => self.change_access(change, at),
-            Change::Audit(change) => self.change_audit(change, at),
-            Change::Billing(change) => self.change_billing(change, at),
+            Change::Audit(change) => change_audit(self, change, at),
+            Change::Billing(change) => change_billing(self, change, at),
             Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
     }
@@ -160,12 +164,7 @@ impl Catalog {
         self.make_stream(create, at)
     }
 
-    /// One of the streams of the cluster's own tenant.
-    pub(super) fn own_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
-        self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == name)
-    }
-
-    /// Makes one, and that tenant with the first. It has one partition: what a region writes stays in order.
+    /// Creates a system stream, and the system tenant if necessary. The stream has one partition, so each region's events stay in order.
     pub(super) fn make_own_stream(&mut self, name: &str, settings: StreamSettings, at: Timestamp) -> Reply {
         let name = StreamName::new(name).map_err(|error| bad_name(&error))?;
         self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
@@ -196,7 +195,7 @@ impl Catalog {
             return Ok(Outcome::StreamCreated { stream: Arc::clone(stream), created: false });
         }
         if tenant != TenantId::SYSTEM {
-            self.check_quota(tenant, 1, settings.partitions)?;
+            check_quota(self, tenant, 1, settings.partitions)?;
             self.billing.outbox.check_room()?;
         }
         let id = StreamId(self.next_stream);
@@ -208,7 +207,7 @@ impl Catalog {
         self.streams.insert_mut(id, Arc::clone(&stream));
         let names = self.names.get(&tenant).cloned().unwrap_or_default().insert(name, id);
         self.names.insert_mut(tenant, names);
-        self.count_partitions(tenant, 0, stream.settings.partitions);
+        count_partitions(self, tenant, 0, stream.settings.partitions);
         self.billing.note_stream(&stream, Life::Begins, at);
         Ok(Outcome::StreamCreated { stream, created: true })
     }
@@ -242,8 +241,8 @@ impl Catalog {
         if settings == stream.settings {
             return Ok(Outcome::StreamUpdated(stream));
         }
-        self.check_quota(stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
-        self.count_partitions(stream.tenant, stream.settings.partitions, settings.partitions);
+        check_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
+        count_partitions(self, stream.tenant, stream.settings.partitions, settings.partitions);
         let mut grown_from = stream.grown_from.clone();
         if settings.partitions > stream.settings.partitions {
             grown_from.push(stream.settings.partitions);
@@ -280,9 +279,9 @@ impl Catalog {
                 self.names.insert_mut(stream.tenant, names);
             }
         }
-        self.count_partitions(stream.tenant, stream.settings.partitions, 0);
+        count_partitions(self, stream.tenant, stream.settings.partitions, 0);
         self.billing.note_stream(&stream, Life::Ends, at);
-        self.note_deletion(&stream, at);
+        note_deletion(self, &stream, at);
         Ok(Outcome::StreamDeleted(stream))
     }
 

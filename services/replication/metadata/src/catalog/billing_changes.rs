@@ -13,6 +13,9 @@ use meridian_wire::v1::billing_fact::Fact;
 use super::billing::{Billing, CardRow};
 use super::command::BillingChange;
 use super::fields::check_name;
+use super::metering::start_metering;
+use super::organisations::put_organisation;
+use super::quotas::{delete_quota, put_quota};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
@@ -28,48 +31,46 @@ pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
     format!("{prefix}-{count:06}")
 }
 
-impl Catalog {
-    pub(super) fn change_billing(&mut self, change: BillingChange, at: Timestamp) -> Reply {
-        let mut first_number = 0;
-        let changed = match change {
-            BillingChange::StartMetering { window_ms } => self.start_metering(window_ms, at)?,
-            BillingChange::PutOrganisation { organisation, expected_version } => {
-                self.put_organisation(*organisation, expected_version, at)?
+pub(super) fn change_billing(catalog: &mut Catalog, change: BillingChange, at: Timestamp) -> Reply {
+    let mut first_number = 0;
+    let changed = match change {
+        BillingChange::StartMetering { window_ms } => start_metering(catalog, window_ms, at)?,
+        BillingChange::PutOrganisation { organisation, expected_version } => {
+            put_organisation(catalog, *organisation, expected_version, at)?
+        }
+        BillingChange::DeleteOrganisation(name) => catalog.billing.delete_organisation(&name, at),
+        BillingChange::PutQuota(quota) => put_quota(catalog, *quota, at)?,
+        BillingChange::DeleteQuota { tenant, principal } => delete_quota(catalog, &tenant, &principal)?,
+        BillingChange::PutBudget(budget) => catalog.billing.put_budget(budget)?,
+        BillingChange::DeleteBudget { organisation, name } => {
+            catalog.billing.delete_budget(&organisation, &name)
+        }
+        BillingChange::PutCard { card, under } => catalog.billing.put_card(card, under, at)?,
+        BillingChange::DeleteCard(name) => catalog.billing.delete_card(&name)?,
+        BillingChange::Seal { invoices, under } => {
+            first_number = catalog.billing.invoices + 1;
+            catalog.billing.seal(invoices, under, at)?
+        }
+        BillingChange::Credit { note, under } => {
+            first_number = catalog.billing.credit_notes + 1;
+            catalog.billing.credit(*note, under, at)?
+        }
+        BillingChange::Published { through } => catalog.billing.outbox.forget(through),
+        BillingChange::ContinueNumbers(restored) => {
+            let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
+                restored;
+            let is_opened = match opening_balance {
+                Some(balance) => catalog.billing.set_opening_balance(&organisation, balance, at)?,
+                None => false,
+            };
+            let is_unused = catalog.billing.invoices == 0 && invoices > 0;
+            if is_unused {
+                (catalog.billing.invoices, catalog.billing.credit_notes) = (invoices, credit_notes);
             }
-            BillingChange::DeleteOrganisation(name) => self.billing.delete_organisation(&name, at),
-            BillingChange::PutQuota(quota) => self.put_quota(*quota, at)?,
-            BillingChange::DeleteQuota { tenant, principal } => self.delete_quota(&tenant, &principal)?,
-            BillingChange::PutBudget(budget) => self.billing.put_budget(budget)?,
-            BillingChange::DeleteBudget { organisation, name } => {
-                self.billing.delete_budget(&organisation, &name)
-            }
-            BillingChange::PutCard { card, under } => self.billing.put_card(card, under, at)?,
-            BillingChange::DeleteCard(name) => self.billing.delete_card(&name)?,
-            BillingChange::Seal { invoices, under } => {
-                first_number = self.billing.invoices + 1;
-                self.billing.seal(invoices, under, at)?
-            }
-            BillingChange::Credit { note, under } => {
-                first_number = self.billing.credit_notes + 1;
-                self.billing.credit(*note, under, at)?
-            }
-            BillingChange::Published { through } => self.billing.outbox.forget(through),
-            BillingChange::ContinueNumbers(restored) => {
-                let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
-                    restored;
-                let is_opened = match opening_balance {
-                    Some(balance) => self.billing.set_opening_balance(&organisation, balance, at)?,
-                    None => false,
-                };
-                let is_unused = self.billing.invoices == 0 && invoices > 0;
-                if is_unused {
-                    (self.billing.invoices, self.billing.credit_notes) = (invoices, credit_notes);
-                }
-                is_unused || is_opened
-            }
-        };
-        Ok(Outcome::BillingChanged { changed, revision: self.revision + 1, first_number })
-    }
+            is_unused || is_opened
+        }
+    };
+    Ok(Outcome::BillingChanged { changed, revision: catalog.revision + 1, first_number })
 }
 
 impl Billing {

@@ -23,52 +23,40 @@ const EVENT_BYTES: usize = BILLING_COMMAND_BYTES + 1024 * 1024;
 /// The label of that stream with the length of a window. Backups read it there: for GetMetering a node reads all usage.
 const WINDOW_LABEL: &str = "window.ms";
 
-impl Catalog {
-    /// Metering, organisations, quotas, budgets and rate cards.
-    pub fn billing(&self) -> &Billing {
-        &self.billing
+/// False: it had begun.
+pub(super) fn start_metering(catalog: &mut Catalog, window_ms: u64, at: Timestamp) -> Result<bool, Refusal> {
+    if !window_ms.is_multiple_of(SECOND_MS) || !HOUR_MS.is_multiple_of(window_ms) {
+        return Err(malformed(format!(
+            "invalid usage window of {window_ms} ms: expected a whole number of seconds that divides \
+             an hour, such as 10 s, 5 min or 1 h"
+        )));
     }
-
-    /// The stream of usage, once metering has begun.
-    pub fn usage_stream(&self) -> Option<&Arc<StreamRow>> {
-        self.own_stream(USAGE_STREAM)
+    if catalog.billing.started.is_some() {
+        return Ok(false);
     }
+    let largest = (MESSAGE_BYTES_LABEL.to_owned(), EVENT_BYTES.to_string());
+    let labels = [largest, (WINDOW_LABEL.to_owned(), window_ms.to_string())].into();
+    catalog.make_own_stream(USAGE_STREAM, StreamSettings { labels, ..StreamSettings::default() }, at)?;
+    let metering = v1::Metering { since_ms: at.0, window_ms };
+    let incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
+    let next_stream = StreamId(catalog.next_stream);
+    catalog.billing.started = Some(Arc::new(Started { metering, next_stream, incarnations }));
 
-    /// False: it had begun.
-    pub(super) fn start_metering(&mut self, window_ms: u64, at: Timestamp) -> Result<bool, Refusal> {
-        if !window_ms.is_multiple_of(SECOND_MS) || !HOUR_MS.is_multiple_of(window_ms) {
-            return Err(malformed(format!(
-                "invalid usage window of {window_ms} ms: expected a whole number of seconds that divides \
-                 an hour, such as 10 s, 5 min or 1 h"
-            )));
-        }
-        if self.billing.started.is_some() {
-            return Ok(false);
-        }
-        let largest = (MESSAGE_BYTES_LABEL.to_owned(), EVENT_BYTES.to_string());
-        let labels = [largest, (WINDOW_LABEL.to_owned(), window_ms.to_string())].into();
-        self.make_own_stream(USAGE_STREAM, StreamSettings { labels, ..StreamSettings::default() }, at)?;
-        let metering = v1::Metering { since_ms: at.0, window_ms };
-        let incarnations = self.regions().map(|region| (region.id, region.incarnation)).collect();
-        let next_stream = StreamId(self.next_stream);
-        self.billing.started = Some(Arc::new(Started { metering, next_stream, incarnations }));
-
-        self.billing.note(Fact::Metering(metering), at);
-        for region in self.regions.values() {
-            let fact = v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() };
-            self.billing.note(Fact::Region(fact), at);
-        }
-        for tenant in self.tenants.values() {
-            self.billing.note_tenant(tenant, Life::Begins, at);
-        }
-        for stream in self.streams.values() {
-            self.billing.note_stream(stream, Life::Begins, at);
-        }
-        for row in self.billing.cards.clone().values() {
-            self.billing.note(Fact::RateCard(v1::RateCard::clone(&row.card)), at);
-        }
-        Ok(true)
+    catalog.billing.note(Fact::Metering(metering), at);
+    for region in catalog.regions.values() {
+        let fact = v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() };
+        catalog.billing.note(Fact::Region(fact), at);
     }
+    for tenant in catalog.tenants.values() {
+        catalog.billing.note_tenant(tenant, Life::Begins, at);
+    }
+    for stream in catalog.streams.values() {
+        catalog.billing.note_stream(stream, Life::Begins, at);
+    }
+    for row in catalog.billing.cards.clone().values() {
+        catalog.billing.note(Fact::RateCard(v1::RateCard::clone(&row.card)), at);
+    }
+    Ok(true)
 }
 
 /// What becomes of a tenant or a stream.

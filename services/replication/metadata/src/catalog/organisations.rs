@@ -11,7 +11,7 @@ use meridian_wire::v1::billing_fact::Fact;
 use super::access_changes::own_tenant;
 use super::billing::{Billing, CardRow, OrganisationRow};
 use super::fields::{bad_name, check_labels, check_name, principal};
-use super::metering::HOUR_MS;
+use super::metering::{HOUR_MS, start_metering};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::state::Catalog;
 
@@ -60,72 +60,71 @@ pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Refusal
     Ok(())
 }
 
-impl Catalog {
-    pub(super) fn put_organisation(
-        &mut self,
-        mut wanted: v1::Organisation,
-        expected_version: Option<u64>,
-        at: Timestamp,
-    ) -> Result<bool, Refusal> {
-        check_organisation(&wanted)?;
-        let known = self.billing.organisation(&wanted.name).cloned().unwrap_or_default();
-        let version = known.organisation.version;
-        if let Some(expected) = expected_version.filter(|expected| *expected != version) {
-            let is = match (version, expected) {
-                (0, _) => "does not exist".to_owned(),
-                (_, 0) => "already exists".to_owned(),
-                _ => format!("is at version {version}, not {expected}"),
-            };
-            let message = format!("organisation {} {is}; fetch the organisation's current settings and retry", wanted.name);
-            return Err(refuse(Code::VersionConflict, message));
-        }
-        wanted.owners.sort();
-        wanted.owners.dedup();
-        wanted.owners.iter().try_for_each(|owner| self.access.check_principal(&principal(owner)?))?;
-        self.find_tenants(&mut wanted)?;
-        self.billing.check_card_of(&wanted, &known)?;
-
-        (wanted.id, wanted.version) = (known.organisation.id, version);
-        wanted.created_at_ms = known.organisation.created_at_ms;
-        wanted.opening_balance.clone_from(&known.organisation.opening_balance);
-        if wanted == *known.organisation {
-            return Ok(false);
-        }
-        self.billing.outbox.check_room()?;
-        self.start_metering(HOUR_MS, at)?;
-        if version == 0 {
-            self.billing.organisations_made += 1;
-            (wanted.id, wanted.created_at_ms) = (self.billing.organisations_made, at.0);
-        }
-        self.billing.revise(known, wanted, at);
-        Ok(true)
+pub(super) fn put_organisation(
+    catalog: &mut Catalog,
+    mut wanted: v1::Organisation,
+    expected_version: Option<u64>,
+    at: Timestamp,
+) -> Result<bool, Refusal> {
+    check_organisation(&wanted)?;
+    let known = catalog.billing.organisation(&wanted.name).cloned().unwrap_or_default();
+    let version = known.organisation.version;
+    if let Some(expected) = expected_version.filter(|expected| *expected != version) {
+        let is = match (version, expected) {
+            (0, _) => "does not exist".to_owned(),
+            (_, 0) => "already exists".to_owned(),
+            _ => format!("is at version {version}, not {expected}"),
+        };
+        let message =
+            format!("organisation {} {is}; fetch the organisation's current settings and retry", wanted.name);
+        return Err(refuse(Code::VersionConflict, message));
     }
+    wanted.owners.sort();
+    wanted.owners.dedup();
+    wanted.owners.iter().try_for_each(|owner| catalog.access.check_principal(&principal(owner)?))?;
+    find_tenants(catalog, &mut wanted)?;
+    catalog.billing.check_card_of(&wanted, &known)?;
 
-    /// Puts its tenants in order, and gives them their numbers.
-    fn find_tenants(&self, organisation: &mut v1::Organisation) -> Result<(), Refusal> {
-        organisation.tenants.sort_by(|one, other| one.name.cmp(&other.name));
-        if let Some(twice) = organisation.tenants.windows(2).find(|two| two[0].name == two[1].name) {
-            return Err(malformed(format!("tenant {} is listed twice", twice[0].name)));
-        }
-        for tenant in &mut organisation.tenants {
-            let id = self.metered_tenant(&tenant.name)?;
-            if let Some(other) = self.billing.members.get(&id).filter(|other| **other != organisation.name) {
-                let message = format!(
-                    "tenant {} belongs to organisation {other}; remove the tenant from that organisation first",
-                    tenant.name
-                );
-                return Err(refuse(Code::TenantInUse, message));
-            }
-            tenant.id = id.0;
-        }
-        Ok(())
+    (wanted.id, wanted.version) = (known.organisation.id, version);
+    wanted.created_at_ms = known.organisation.created_at_ms;
+    wanted.opening_balance.clone_from(&known.organisation.opening_balance);
+    if wanted == *known.organisation {
+        return Ok(false);
     }
+    catalog.billing.outbox.check_room()?;
+    start_metering(catalog, HOUR_MS, at)?;
+    if version == 0 {
+        catalog.billing.organisations_made += 1;
+        (wanted.id, wanted.created_at_ms) = (catalog.billing.organisations_made, at.0);
+    }
+    catalog.billing.revise(known, wanted, at);
+    Ok(true)
+}
 
-    /// A tenant that is there, and is not the cluster's own.
-    pub(super) fn metered_tenant(&self, name: &str) -> Result<TenantId, Refusal> {
-        let name = TenantName::new(name).map_err(|error| bad_name(&error))?;
-        if name.is_system() { Err(own_tenant()) } else { self.known_tenant(&name) }
+/// Puts its tenants in order, and gives them their numbers.
+fn find_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Result<(), Refusal> {
+    organisation.tenants.sort_by(|one, other| one.name.cmp(&other.name));
+    if let Some(twice) = organisation.tenants.windows(2).find(|two| two[0].name == two[1].name) {
+        return Err(malformed(format!("tenant {} is listed twice", twice[0].name)));
     }
+    for tenant in &mut organisation.tenants {
+        let id = metered_tenant(catalog, &tenant.name)?;
+        if let Some(other) = catalog.billing.members.get(&id).filter(|other| **other != organisation.name) {
+            let message = format!(
+                "tenant {} belongs to organisation {other}; remove the tenant from that organisation first",
+                tenant.name
+            );
+            return Err(refuse(Code::TenantInUse, message));
+        }
+        tenant.id = id.0;
+    }
+    Ok(())
+}
+
+/// A tenant that is there, and is not the cluster's own.
+pub(super) fn metered_tenant(catalog: &Catalog, name: &str) -> Result<TenantId, Refusal> {
+    let name = TenantName::new(name).map_err(|error| bad_name(&error))?;
+    if name.is_system() { Err(own_tenant()) } else { catalog.known_tenant(&name) }
 }
 
 impl Billing {

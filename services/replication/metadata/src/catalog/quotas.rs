@@ -8,7 +8,8 @@ use meridian_wire::v1;
 
 use super::billing::Billing;
 use super::fields::{bad_name, principal};
-use super::metering::HOUR_MS;
+use super::metering::{HOUR_MS, start_metering};
+use super::organisations::metered_tenant;
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::state::Catalog;
 
@@ -35,88 +36,80 @@ impl QuotaHolder {
     }
 }
 
-impl Catalog {
-    /// How many partitions a tenant's streams have together.
-    pub fn partition_count(&self, tenant: TenantId) -> u64 {
-        self.partitions.get(&tenant).copied().unwrap_or(0)
+/// Notes that a tenant's stream had so many partitions, and has so many now.
+pub(super) fn count_partitions(catalog: &mut Catalog, tenant: TenantId, before: u32, now: u32) {
+    match (catalog.partition_count(tenant) + u64::from(now)).saturating_sub(before.into()) {
+        0 => drop(catalog.partitions.remove_mut(&tenant)),
+        count => catalog.partitions.insert_mut(tenant, count),
     }
+}
 
-    /// Notes that a tenant's stream had so many partitions, and has so many now.
-    pub(super) fn count_partitions(&mut self, tenant: TenantId, before: u32, now: u32) {
-        match (self.partition_count(tenant) + u64::from(now)).saturating_sub(before.into()) {
-            0 => drop(self.partitions.remove_mut(&tenant)),
-            count => self.partitions.insert_mut(tenant, count),
+/// Whether a tenant may have so many more. What it has above a quota that was lowered stays.
+pub(super) fn check_quota(
+    catalog: &Catalog,
+    tenant: TenantId,
+    streams: u32,
+    partitions: u32,
+) -> Result<(), Refusal> {
+    let Some(quota) = catalog.billing.tenant_quota(tenant) else { return Ok(()) };
+    for (what, limit, has, more) in [
+        ("streams", quota.streams, catalog.stream_count(tenant) as u64, streams),
+        ("partitions", quota.partitions, catalog.partition_count(tenant), partitions),
+    ] {
+        let wanted = has + u64::from(more);
+        let Some(limit) = limit.filter(|limit| more > 0 && wanted > *limit) else { continue };
+        let (name, excess) = (&quota.tenant, wanted - limit);
+        let message = format!(
+            "tenant {name} has a quota of {limit} on {what}, and this change would bring the total \
+             to {wanted} ({excess} over); delete a stream, or raise the quota with `meridian quota \
+             set`"
+        );
+        let refusal = refuse(Code::QuotaUsedUp, message).with("subject", format_args!("tenant:{name}"));
+        return Err(refusal.with("quota", what).with("limit", limit).with("excess", excess));
+    }
+    Ok(())
+}
+
+pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) -> Result<bool, Refusal> {
+    let quota = Arc::new(quota);
+    match QuotaHolder::named(&quota.tenant, &quota.principal)? {
+        QuotaHolder::Tenant(name) => {
+            let tenant = metered_tenant(catalog, name.as_str())?;
+            if catalog.billing.tenant_quota(tenant) == Some(&quota) {
+                return Ok(false);
+            }
+            // Only the stream of usage knows these two.
+            if quota.stored_bytes.or(quota.mirrored_bytes).is_some() {
+                start_metering(catalog, HOUR_MS, at)?;
+            }
+            catalog.billing.tenant_quotas.insert_mut(tenant, quota);
+        }
+        QuotaHolder::Principal(name) => {
+            if quota.streams.or(quota.partitions).or(quota.stored_bytes).or(quota.mirrored_bytes).is_some() {
+                return Err(malformed(format!(
+                    "limits on streams, partitions, stored bytes and mirrored bytes apply only to \
+                     tenants; a quota for {name} can limit ingress, egress, requests and connections"
+                )));
+            }
+            catalog.access.check_principal(&name)?;
+            if catalog.billing.principal_quota(&name) == Some(&quota) {
+                return Ok(false);
+            }
+            catalog.billing.principal_quotas.insert_mut(name, quota);
         }
     }
+    catalog.billing.quota_version += 1;
+    Ok(true)
+}
 
-    /// Whether a tenant may have so many more. What it has above a quota that was lowered stays.
-    pub(super) fn check_quota(&self, tenant: TenantId, streams: u32, partitions: u32) -> Result<(), Refusal> {
-        let Some(quota) = self.billing.tenant_quota(tenant) else { return Ok(()) };
-        for (what, limit, has, more) in [
-            ("streams", quota.streams, self.stream_count(tenant) as u64, streams),
-            ("partitions", quota.partitions, self.partition_count(tenant), partitions),
-        ] {
-            let wanted = has + u64::from(more);
-            let Some(limit) = limit.filter(|limit| more > 0 && wanted > *limit) else { continue };
-            let (name, excess) = (&quota.tenant, wanted - limit);
-            let message = format!(
-                "tenant {name} has a quota of {limit} on {what}, and this change would bring the total \
-                 to {wanted} ({excess} over); delete a stream, or raise the quota with `meridian quota \
-                 set`"
-            );
-            let refusal = refuse(Code::QuotaUsedUp, message).with("subject", format_args!("tenant:{name}"));
-            return Err(refusal.with("quota", what).with("limit", limit).with("excess", excess));
+pub(super) fn delete_quota(catalog: &mut Catalog, tenant: &str, principal: &str) -> Result<bool, Refusal> {
+    Ok(match QuotaHolder::named(tenant, principal)? {
+        QuotaHolder::Tenant(name) => {
+            let tenant = catalog.tenant_named(&name).map(|row| row.id);
+            tenant.is_some_and(|tenant| catalog.billing.drop_tenant_quota(tenant))
         }
-        Ok(())
-    }
-
-    pub(super) fn put_quota(&mut self, quota: v1::Quota, at: Timestamp) -> Result<bool, Refusal> {
-        let quota = Arc::new(quota);
-        match QuotaHolder::named(&quota.tenant, &quota.principal)? {
-            QuotaHolder::Tenant(name) => {
-                let tenant = self.metered_tenant(name.as_str())?;
-                if self.billing.tenant_quota(tenant) == Some(&quota) {
-                    return Ok(false);
-                }
-                // Only the stream of usage knows these two.
-                if quota.stored_bytes.or(quota.mirrored_bytes).is_some() {
-                    self.start_metering(HOUR_MS, at)?;
-                }
-                self.billing.tenant_quotas.insert_mut(tenant, quota);
-            }
-            QuotaHolder::Principal(name) => {
-                if quota
-                    .streams
-                    .or(quota.partitions)
-                    .or(quota.stored_bytes)
-                    .or(quota.mirrored_bytes)
-                    .is_some()
-                {
-                    return Err(malformed(format!(
-                        "limits on streams, partitions, stored bytes and mirrored bytes apply only to \
-                         tenants; a quota for {name} can limit ingress, egress, requests and connections"
-                    )));
-                }
-                self.access.check_principal(&name)?;
-                if self.billing.principal_quota(&name) == Some(&quota) {
-                    return Ok(false);
-                }
-                self.billing.principal_quotas.insert_mut(name, quota);
-            }
-        }
-        self.billing.quota_version += 1;
-        Ok(true)
-    }
-
-    pub(super) fn delete_quota(&mut self, tenant: &str, principal: &str) -> Result<bool, Refusal> {
-        Ok(match QuotaHolder::named(tenant, principal)? {
-            QuotaHolder::Tenant(name) => {
-                let tenant = self.tenant_named(&name).map(|row| row.id);
-                tenant.is_some_and(|tenant| self.billing.drop_tenant_quota(tenant))
-            }
-            QuotaHolder::Principal(name) => self.billing.drop_principal_quota(&name),
-        })
-    }
+        QuotaHolder::Principal(name) => catalog.billing.drop_principal_quota(&name),
+    })
 }
 
 impl Billing {

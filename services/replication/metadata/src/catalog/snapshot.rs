@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::command::RequestId;
 use super::convert::{reply_from_wire, request_id};
 use super::fields::cursor;
+use super::quotas::count_partitions;
 use super::refusal::Refusal;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::state::{Answered, Catalog, Founded};
@@ -107,7 +108,7 @@ impl Catalog {
             let mut names = catalog.names.get(&stream.tenant).cloned().unwrap_or_default();
             names.insert_mut(stream.name.clone(), stream.id);
             catalog.names.insert_mut(stream.tenant, names);
-            catalog.count_partitions(stream.tenant, 0, stream.settings.partitions);
+            count_partitions(&mut catalog, stream.tenant, 0, stream.settings.partitions);
             catalog.streams.insert_mut(stream.id, Arc::new(stream));
         }
         for deletion in state.deletions {

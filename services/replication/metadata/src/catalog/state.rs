@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use meridian_access::{AUDIT_STREAM, USAGE_STREAM};
 use meridian_types::{
     ClusterUuid, Cursor, DiskUuid, NodeId, RegionId, RegionName, StreamId, StreamName, TenantId, TenantName,
     Timestamp,
@@ -209,5 +210,45 @@ impl Catalog {
             row.tenant == stream.tenant && row.name == stream.name && row.id < stream.id
         };
         deleted.filter(is_namesake).map(|row| row.id)
+    }
+
+    /// How many partitions a tenant's streams have together.
+    pub fn partition_count(&self, tenant: TenantId) -> u64 {
+        self.partitions.get(&tenant).copied().unwrap_or(0)
+    }
+
+    /// Metering, organisations, quotas, budgets and rate cards.
+    pub fn billing(&self) -> &Billing {
+        &self.billing
+    }
+
+    /// One of the streams of the cluster's own tenant.
+    fn own_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
+        self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == name)
+    }
+
+    /// The stream of usage, once metering has begun.
+    pub fn usage_stream(&self) -> Option<&Arc<StreamRow>> {
+        self.own_stream(USAGE_STREAM)
+    }
+
+    /// The audit stream, once it was opened.
+    pub fn audit_stream(&self) -> Option<&Arc<StreamRow>> {
+        self.own_stream(AUDIT_STREAM)
+    }
+
+    /// The audit events that no region has published yet, by number, the oldest first.
+    pub fn audit_waiting(&self) -> impl Iterator<Item = (u64, &Bytes)> {
+        self.audit_waiting.iter().map(|(number, event)| (*number, event))
+    }
+
+    /// The deletions that are not settled, by stream.
+    pub fn deletions(&self) -> impl Iterator<Item = &Arc<Deletion>> {
+        self.deletions.values()
+    }
+
+    /// A stream's deletion, until it is settled.
+    pub fn deletion(&self, stream: StreamId) -> Option<&Arc<Deletion>> {
+        self.deletions.get(&stream)
     }
 }

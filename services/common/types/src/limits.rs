@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::settings::{MaxMessageBytes, Setting};
+
 /// The default maximum event size, in bytes of key, value and headers. A stream can allow larger events; see
 /// [`event_bytes`].
 pub const EVENT_BYTES: usize = 1024 * 1024;
@@ -10,7 +12,7 @@ pub const EVENT_BYTES: usize = 1024 * 1024;
 /// an uncompressed batch.
 pub const LARGE_EVENT_BYTES: usize = BATCH_BYTES - 16 * 1024;
 /// The stream label that stores the Kafka topic setting `max.message.bytes`.
-pub const MESSAGE_BYTES_LABEL: &str = "kafka.max.message.bytes";
+pub const MESSAGE_BYTES_LABEL: &str = MaxMessageBytes::LABEL;
 /// The maximum batch size, in bytes, both as sent and after decompression.
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum number of partitions in a stream.
@@ -34,8 +36,7 @@ pub const REGIONS_WITHIN: Duration = Duration::from_secs(30);
 /// Returns the `max.message.bytes` setting in a stream's labels, capped at the maximum batch size, or `None` if it is
 /// not set.
 pub fn message_bytes(labels: &BTreeMap<String, String>) -> Option<usize> {
-    let bytes: usize = labels.get(MESSAGE_BYTES_LABEL)?.parse().ok()?;
-    Some(bytes.min(BATCH_BYTES))
+    MaxMessageBytes::get(labels).map(|bytes| bytes.0.min(BATCH_BYTES as u64) as usize)
 }
 
 /// Returns the maximum event size of a stream with these labels, in bytes.

@@ -327,7 +327,7 @@ async fn trim<C: Caller>(
         return Err(Refused::elsewhere(&topic, "delete the records in that region"));
     }
     if topic.stream().rules.is_compacted
-        && !settings::allows_deletion(&stream_rows::read(caller, &topic).await?.1)
+        && !settings::cleanup_policy(&stream_rows::read(caller, &topic).await?.1).delete
     {
         let message = format!(
             "topic {} has cleanup.policy=compact; to delete records, set cleanup.policy=compact,delete",

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use meridian_batch::Codec;
-use meridian_types::limits::BATCH_BYTES;
+use meridian_types::limits::message_bytes;
+use meridian_types::settings::{CleanupPolicy, MaxMessageBytes};
 use meridian_wire::v1;
 
 use crate::{TopicRules, World};
@@ -194,13 +195,11 @@ fn check(name: &str, value: &str, copies: usize) -> Result<(), String> {
     let number: i64 = value.parse().unwrap_or_default();
     match name {
         _ if !is_good => refused(&format!("expected {expected}")),
-        POLICY if !parts(value).all(|policy| ["delete", "compact"].contains(&policy)) => {
-            refused("expected delete, compact or both")
-        }
+        POLICY => value.parse::<CleanupPolicy>().map(drop).or_else(refused),
         TIMES if value != "CreateTime" => {
             refused("only CreateTime is supported: events keep the timestamp that the producer set")
         }
-        LARGEST if number < 0 => refused("expected a number of bytes"),
+        LARGEST => value.parse::<MaxMessageBytes>().map(drop).or_else(refused),
         CODEC if value != "producer" && codec(value).is_none() => {
             refused("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
         }
@@ -236,20 +235,16 @@ pub fn topic_rules(labels: &BTreeMap<String, String>) -> TopicRules {
     let value = |name: &str| labels.get(&format!("{LABEL}{name}")).map(String::as_str);
     let limit = |name: &str| value(name).filter(|value| *value != UNLIMITED)?.parse::<u64>().ok();
     TopicRules {
-        is_compacted: value(POLICY).is_some_and(|policy| parts(policy).any(|one| one == "compact")),
+        is_compacted: CleanupPolicy::effective(labels, false).compact,
         codec: value(CODEC).and_then(codec),
         max_past_ms: limit(MAX_PAST).or(limit(MAX_DIFFERENCE)),
         max_future_ms: limit(MAX_FUTURE).or(limit(MAX_DIFFERENCE)),
     }
 }
 
-/// Whether a topic's `cleanup.policy` lets events be deleted.
-pub(super) fn allows_deletion(settings: &v1::StreamSettings) -> bool {
-    deletes(&read(settings))
-}
-
-fn deletes(configs: &Configs) -> bool {
-    configs.get(POLICY).is_none_or(|policy| parts(policy).any(|one| one == "delete"))
+/// Returns the cleanup policy that applies to a stream.
+pub(super) fn cleanup_policy(settings: &v1::StreamSettings) -> CleanupPolicy {
+    CleanupPolicy::effective(&settings.labels, settings.retention_ms.or(settings.retention_bytes).is_some())
 }
 
 /// The nearest bound that a stream can have. Kafka, too, keeps events for longer than it is told, until it next looks.
@@ -270,10 +265,11 @@ pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
         let asked = configs.get(name).and_then(|asked| asked.parse().ok());
         let kept = asked.filter(|asked| at_least(name, *asked) == kept).unwrap_or(kept);
         configs.insert(name.to_owned(), kept.min(i64::MAX.cast_unsigned()).to_string());
-        // Somebody has given the stream a retention since.
-        if let Some(policy) = configs.get_mut(POLICY).filter(|policy| policy.as_str() == "compact") {
-            "compact,delete".clone_into(policy);
-        }
+    }
+    // A retention limit that was set through another API adds `delete` to the policy.
+    let policy = cleanup_policy(settings);
+    if policy != CleanupPolicy::from_list(configs.get(POLICY)) {
+        configs.insert(POLICY.to_owned(), policy.to_string());
     }
     configs
 }
@@ -291,7 +287,7 @@ pub(super) fn write(
     let before = read(settings);
     let mut changed = configs.iter().filter(|(name, value)| before.get(*name) != Some(*value));
     changed.try_for_each(|(name, value)| check(name, value, copies))?;
-    let keeps_all = !deletes(configs);
+    let keeps_all = !CleanupPolicy::from_list(configs.get(POLICY)).delete;
     let bound = |name: &str| {
         let bound: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
         bound.and_then(|bound| u64::try_from(bound).ok()).filter(|_| !keeps_all)
@@ -367,20 +363,16 @@ pub(super) fn told(settings: &v1::StreamSettings, copies: usize) -> Vec<Told> {
             SYNC => Some(majority(copies).to_string()),
             _ => known.default.map(str::to_owned),
         };
-        let own = configs.remove(known.name).and_then(|value| in_force(known.name, value, copies));
+        let own = match known.name {
+            LARGEST => message_bytes(&settings.labels).map(|bytes| bytes.to_string()),
+            // An earlier release or a label may have stored an invalid value. The default then applies.
+            name => configs.remove(name).filter(|value| check(name, value, copies).is_ok()),
+        };
         let is_set = own.is_some();
         let value = own.or_else(|| default.clone())?;
         Some(Told { name: known.name, kind: known.kind, value, is_set, default, about: known.about })
     });
     told.collect()
-}
-
-/// The value that holds for a stored one. None: an earlier release or a label has set it unchecked, and the default holds.
-fn in_force(name: &str, value: String, copies: usize) -> Option<String> {
-    if name == LARGEST {
-        return value.parse::<usize>().ok().map(|bytes| bytes.min(BATCH_BYTES).to_string());
-    }
-    check(name, &value, copies).is_ok().then_some(value)
 }
 
 /// What all nodes are configured to, as far as Kafka's tools ask for it. It is said of new topics, and cannot be changed.
@@ -399,7 +391,12 @@ pub(super) fn of_nodes(copies: usize, world: &World) -> Vec<Told> {
             text("producer"),
             "Events are stored with the compression that the producer used.",
         ),
-        ("default.replication.factor", Kind::Int, copies.to_string(), "Configured per region, not per topic."),
+        (
+            "default.replication.factor",
+            Kind::Int,
+            copies.to_string(),
+            "Configured per region, not per topic.",
+        ),
         (
             "delete.topic.enable",
             Kind::Flag,
@@ -422,12 +419,7 @@ pub(super) fn of_nodes(copies: usize, world: &World) -> Vec<Told> {
             "See the topic configuration max.message.bytes.",
         ),
         (SYNC, Kind::Int, majority(copies).to_string(), "See the topic configuration min.insync.replicas."),
-        (
-            "num.partitions",
-            Kind::Int,
-            PARTITIONS.to_string(),
-            "Default partition count of new topics.",
-        ),
+        ("num.partitions", Kind::Int, PARTITIONS.to_string(), "Default partition count of new topics."),
         (
             "transaction.max.timeout.ms",
             Kind::Int,
@@ -448,6 +440,8 @@ const fn majority(copies: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use meridian_types::limits::BATCH_BYTES;
+
     use super::*;
 
     #[test]
@@ -546,7 +540,7 @@ mod tests {
     fn the_bus_finds_the_largest_batch_and_tools_what_they_have_set() {
         for (set, holds) in [("1000", 1000), ("10485760", BATCH_BYTES)] {
             let settings = written(&[(LARGEST, set)]).unwrap();
-            assert_eq!(meridian_types::limits::message_bytes(&settings.labels), Some(holds));
+            assert_eq!(message_bytes(&settings.labels), Some(holds));
             assert_eq!(read(&settings)[LARGEST], set);
         }
     }

@@ -1,0 +1,196 @@
+//! Typed stream settings, and the one place where each is parsed and validated.
+//!
+//! The settings are stored as stream labels, so clients, backups and nodes of every release preserve them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+/// The labels of a stream.
+pub type Labels = BTreeMap<String, String>;
+
+/// A stream setting that is stored as a label. A parse error describes the expected value.
+pub trait Setting: Copy + PartialEq + fmt::Display + FromStr<Err = &'static str> {
+    /// The key of the label.
+    const LABEL: &'static str;
+
+    /// Returns the setting, or `None` if its label is absent or invalid.
+    fn get(labels: &Labels) -> Option<Self> {
+        labels.get(Self::LABEL)?.parse().ok()
+    }
+
+    /// Stores the setting. A label that already has this value keeps its spelling, so Terraform sees no drift.
+    fn set(self, labels: &mut Labels) {
+        if Self::get(labels) != Some(self) {
+            labels.insert(Self::LABEL.to_owned(), self.to_string());
+        }
+    }
+
+    /// Validates the label, if it is present.
+    ///
+    /// # Errors
+    /// Returns a message that names the label and the expected value.
+    fn validate(labels: &Labels) -> Result<(), String> {
+        let Some(value) = labels.get(Self::LABEL) else { return Ok(()) };
+        let invalid = |expected| format!("invalid value {value:?} for label {}: {expected}", Self::LABEL);
+        value.parse::<Self>().map(drop).map_err(invalid)
+    }
+}
+
+/// Kafka's `max.message.bytes`, as configured. See [`crate::limits::event_bytes`] for the resulting event size limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MaxMessageBytes(pub u64);
+
+impl Setting for MaxMessageBytes {
+    const LABEL: &'static str = "kafka.max.message.bytes";
+}
+
+impl FromStr for MaxMessageBytes {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(Self).map_err(|_| "expected a number of bytes, such as 5242880 for 5 MiB")
+    }
+}
+
+impl fmt::Display for MaxMessageBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+/// Kafka's `cleanup.policy`. Only the Kafka protocol enforces it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CleanupPolicy {
+    /// Whether events must have a key. No compaction takes place.
+    pub compact: bool,
+    /// Whether `retention.ms`, `retention.bytes` and DeleteRecords apply.
+    pub delete: bool,
+}
+
+impl CleanupPolicy {
+    /// Reads a comma-separated list, in which unknown entries are ignored, because the label accepts any text. Without a
+    /// list, the policy is `delete`.
+    pub fn from_list(list: Option<&String>) -> Self {
+        let has =
+            |policy| list.map_or("delete", String::as_str).split(',').any(|entry| entry.trim() == policy);
+        Self { compact: has("compact"), delete: has("delete") }
+    }
+
+    /// Returns the policy that applies to a stream. A retention limit implies `delete`.
+    pub fn effective(labels: &Labels, has_retention: bool) -> Self {
+        let policy = Self::from_list(labels.get(Self::LABEL));
+        Self { delete: policy.delete || has_retention, ..policy }
+    }
+}
+
+impl Setting for CleanupPolicy {
+    const LABEL: &'static str = "kafka.cleanup.policy";
+}
+
+impl FromStr for CleanupPolicy {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.split(',').try_fold(Self { compact: false, delete: false }, |policy, entry| match entry.trim() {
+            "compact" => Ok(Self { compact: true, ..policy }),
+            "delete" => Ok(Self { delete: true, ..policy }),
+            _ => Err("expected delete, compact or both"),
+        })
+    }
+}
+
+impl fmt::Display for CleanupPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match (self.compact, self.delete) {
+            (true, true) => "compact,delete",
+            (true, false) => "compact",
+            (false, _) => "delete",
+        })
+    }
+}
+
+/// The length of a metering window, which is a setting of the stream `system/usage`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MeteringWindow(u64);
+
+impl MeteringWindow {
+    const EXPECTED: &'static str =
+        "expected a whole number of seconds that divides an hour, such as 10 s, 5 min or 1 h";
+
+    /// Validates a length in milliseconds.
+    ///
+    /// # Errors
+    /// The length must be whole seconds and divide an hour, so that no window spans two days.
+    pub fn from_millis(ms: u64) -> Result<Self, &'static str> {
+        let is_valid = ms.is_multiple_of(1000) && 3_600_000_u64.is_multiple_of(ms);
+        is_valid.then_some(Self(ms)).ok_or(Self::EXPECTED)
+    }
+
+    /// Returns the length in milliseconds.
+    pub const fn as_millis(self) -> u64 {
+        self.0
+    }
+}
+
+impl Setting for MeteringWindow {
+    const LABEL: &'static str = "window.ms";
+}
+
+impl FromStr for MeteringWindow {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map_or(Err(Self::EXPECTED), Self::from_millis)
+    }
+}
+
+impl fmt::Display for MeteringWindow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn label(key: &str, value: &str) -> Labels {
+        [(key.to_owned(), value.to_owned())].into()
+    }
+
+    #[test]
+    fn settings_are_stored_in_the_released_labels() {
+        fn stored(setting: impl Setting) -> Labels {
+            let mut labels = Labels::new();
+            setting.set(&mut labels);
+            labels
+        }
+        assert_eq!(stored(MaxMessageBytes(5)), label("kafka.max.message.bytes", "5"));
+        let both = CleanupPolicy { compact: true, delete: true };
+        assert_eq!(stored(both), label("kafka.cleanup.policy", "compact,delete"));
+        assert_eq!(stored(MeteringWindow(10_000)), label("window.ms", "10000"));
+    }
+
+    #[test]
+    fn an_unchanged_setting_keeps_its_spelling() {
+        let mut labels = label(CleanupPolicy::LABEL, "delete, compact");
+        CleanupPolicy { compact: true, delete: true }.set(&mut labels);
+        assert_eq!(labels[CleanupPolicy::LABEL], "delete, compact");
+    }
+
+    #[test]
+    fn the_effective_policy_ignores_unknown_entries_and_includes_retention() {
+        let labels = label(CleanupPolicy::LABEL, "compact,other");
+        assert_eq!(CleanupPolicy::get(&labels), None);
+        assert_eq!(CleanupPolicy::effective(&labels, false).to_string(), "compact");
+        assert_eq!(CleanupPolicy::effective(&labels, true).to_string(), "compact,delete");
+        assert!(CleanupPolicy::effective(&Labels::new(), false).delete);
+    }
+
+    #[test]
+    fn a_metering_window_is_whole_seconds_that_divide_an_hour() {
+        let is_valid = |ms| MeteringWindow::from_millis(ms).is_ok();
+        assert_eq!([0, 500, 1000, 7000, 3_600_000].map(is_valid), [false, false, true, false, true]);
+    }
+}

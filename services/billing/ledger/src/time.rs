@@ -2,6 +2,7 @@
 
 use meridian_rating::Day;
 use meridian_types::Timestamp;
+use meridian_types::settings::MeteringWindow;
 
 pub(crate) const SECOND: u64 = 1_000;
 pub(crate) const MINUTE: u64 = 60 * SECOND;
@@ -46,7 +47,7 @@ impl Default for Windows {
 
 impl Windows {
     pub fn new(ms: u64) -> Option<Self> {
-        (ms > 0 && ms.is_multiple_of(SECOND) && HOUR.is_multiple_of(ms)).then_some(Self(ms))
+        MeteringWindow::from_millis(ms).is_ok().then_some(Self(ms))
     }
 
     pub fn length(self) -> u64 {

@@ -12,6 +12,7 @@ pub mod mutant;
 mod names;
 mod partitioner;
 mod principal;
+pub mod settings;
 mod shard_of;
 pub mod stall_setting;
 mod words;

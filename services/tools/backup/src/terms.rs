@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use meridian_sdk::{Admin, Client, ClientOptions, SdkError, v1};
 use meridian_types::TenantName;
+use meridian_types::settings::{MeteringWindow, Setting};
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
@@ -80,7 +81,7 @@ async fn window_ms(client: &Client, patience: Duration) -> Result<Option<u64>, S
     let streams = system.admin().list_streams().await?;
     let is_usage = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == "usage");
     let settings = streams.into_iter().find(is_usage).and_then(|row| row.settings);
-    Ok(settings.and_then(|settings| settings.labels.get("window.ms")?.parse().ok()))
+    Ok(settings.and_then(|settings| MeteringWindow::get(&settings.labels)).map(MeteringWindow::as_millis))
 }
 
 impl Terms {

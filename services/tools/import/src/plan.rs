@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::{Client, Reason, v1};
 use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
+use meridian_types::settings::{CleanupPolicy, Setting};
 use meridian_types::{Offset, Partition, StreamId};
 
 use crate::choice::Choice;
@@ -19,8 +20,6 @@ use crate::settings::Settings;
 
 /// The label that says in which region a stream is copied. Notes cannot: another region's come too late.
 const LABEL: &str = "kafka-import";
-/// The label of a compacted topic's stream, as the Kafka listener keeps it: Connect and Kafka Streams look whether their topics are compacted.
-const POLICY_LABEL: &str = "kafka.cleanup.policy";
 /// The shortest retention that a stream can have.
 const SHORTEST_MS: u64 = 60_000;
 /// `max.message.bytes` where nobody has set it, since Kafka 2.5 and before. A stream takes about that without a label.
@@ -64,7 +63,7 @@ impl TopicPlan {
     pub fn configured(&self) -> Vec<String> {
         let label = |name| self.settings.labels.get(name);
         let largest = label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
-        let compacted = label(POLICY_LABEL).map(|policy| {
+        let compacted = label(CleanupPolicy::LABEL).map(|policy| {
             format!("cleanup.policy={policy} (events need keys, but the stream is not compacted)")
         });
         largest.into_iter().chain(compacted).collect()
@@ -257,11 +256,9 @@ impl Planner {
         // The Kafka listener of a region goes by the cluster's id, a dot, and the region.
         let is_own = plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
         if is_own && name == plan.topic {
-            return Err(
-                "the topic is a stream of the destination cluster, so it cannot be imported; point \
+            return Err("the topic is a stream of the destination cluster, so it cannot be imported; point \
                  --bootstrap-server at a Kafka broker"
-                    .to_owned(),
-            );
+                .to_owned());
         }
         if plan.partitions > PARTITIONS {
             return Err(format!(
@@ -367,9 +364,12 @@ fn judge(plan: &TopicPlan, copied: Option<&Source>, has_events: bool, region: &s
 
 /// A stream that takes what a topic takes, and keeps what it keeps. One that is only compacted keeps all.
 fn settings_of(partitions: u32, configs: &Configs) -> v1::StreamSettings {
-    let policy = configs.get("cleanup.policy").map_or("delete", String::as_str);
-    let bound = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.contains("delete"));
-    let compacted = policy.contains("compact").then(|| (POLICY_LABEL.to_owned(), policy.to_owned()));
+    let list = configs.get("cleanup.policy");
+    let policy = CleanupPolicy::from_list(list);
+    let bound = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
+    // Connect and Kafka Streams check that their topics are compacted.
+    let compacted =
+        list.filter(|_| policy.compact).map(|list| (CleanupPolicy::LABEL.to_owned(), list.clone()));
     let largest =
         configs.get("max.message.bytes").filter(|bytes| !USUAL_MESSAGE_BYTES.contains(&bytes.as_str()));
     let largest = largest.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));

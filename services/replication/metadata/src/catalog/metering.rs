@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use meridian_access::USAGE_STREAM;
-use meridian_types::limits::MESSAGE_BYTES_LABEL;
+use meridian_types::settings::{MaxMessageBytes, MeteringWindow, Setting};
 use meridian_types::{StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
@@ -14,29 +14,24 @@ use super::refusal::{Refusal, malformed};
 use super::rows::{StreamRow, StreamSettings, TenantRow};
 use super::state::Catalog;
 
-const SECOND_MS: u64 = 1000;
 /// How long a window is unless somebody says otherwise, and at most.
-pub const HOUR_MS: u64 = 3600 * SECOND_MS;
+pub const HOUR_MS: u64 = 3_600_000;
 
 /// The largest event of the stream of usage: what one command brings, and what is put around it.
 const EVENT_BYTES: usize = BILLING_COMMAND_BYTES + 1024 * 1024;
-/// The label of that stream with the length of a window. Backups read it there: for GetMetering a node reads all usage.
-const WINDOW_LABEL: &str = "window.ms";
 
 /// False: it had begun.
 pub(super) fn start_metering(catalog: &mut Catalog, window_ms: u64, at: Timestamp) -> Result<bool, Refusal> {
-    if !window_ms.is_multiple_of(SECOND_MS) || !HOUR_MS.is_multiple_of(window_ms) {
-        return Err(malformed(format!(
-            "invalid usage window of {window_ms} ms: expected a whole number of seconds that divides \
-             an hour, such as 10 s, 5 min or 1 h"
-        )));
-    }
+    let window = MeteringWindow::from_millis(window_ms)
+        .map_err(|expected| malformed(format!("invalid usage window of {window_ms} ms: {expected}")))?;
     if catalog.billing.started.is_some() {
         return Ok(false);
     }
-    let largest = (MESSAGE_BYTES_LABEL.to_owned(), EVENT_BYTES.to_string());
-    let labels = [largest, (WINDOW_LABEL.to_owned(), window_ms.to_string())].into();
-    catalog.make_own_stream(USAGE_STREAM, StreamSettings { labels, ..StreamSettings::default() }, at)?;
+    let mut settings = StreamSettings::default();
+    MaxMessageBytes(EVENT_BYTES as u64).set(&mut settings.labels);
+    // Backups read the window from the stream, because GetMetering makes a node read all usage.
+    window.set(&mut settings.labels);
+    catalog.make_own_stream(USAGE_STREAM, settings, at)?;
     let metering = v1::Metering { since_ms: at.0, window_ms };
     let incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
     let next_stream = StreamId(catalog.next_stream);

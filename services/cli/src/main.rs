@@ -35,6 +35,7 @@ mod shard;
 mod stream;
 mod support_bundle;
 mod top;
+mod topic_settings;
 mod transaction;
 mod verify;
 

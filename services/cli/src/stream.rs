@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use crate::deletions;
 use crate::retention::{self, Keep};
+use crate::topic_settings::TopicSettings;
 use crate::transaction::SkipSetting;
 
 /// The permission to change and delete streams.
@@ -77,6 +78,8 @@ pub struct Create {
     deletion_protection: bool,
     #[command(flatten)]
     skip: SkipSetting,
+    #[command(flatten)]
+    topic: TopicSettings,
     /// Add a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
@@ -144,6 +147,8 @@ pub struct Update {
     deletion_protection: Option<bool>,
     #[command(flatten)]
     skip: SkipSetting,
+    #[command(flatten)]
+    topic: TopicSettings,
     /// Set a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
@@ -277,6 +282,7 @@ async fn create(args: Create) -> Outcome {
     };
     args.keep.put_into(&mut settings);
     args.skip.put_into(&mut settings);
+    args.topic.apply(&mut settings);
     let admin = client.admin();
     let answer = admin.create(&args.stream, settings).await?;
     warn_of(
@@ -401,6 +407,7 @@ fn changed(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     }
     args.keep.put_into(&mut settings);
     args.skip.put_into(&mut settings);
+    args.topic.apply(&mut settings);
     for key in &args.remove_label {
         settings.labels.remove(key);
     }
@@ -533,6 +540,14 @@ mod tests {
         assert_eq!(less.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
         let free = changed(own, &update("--no-retention"));
         assert_eq!(free, StreamSettings { retention_ms: None, retention_bytes: None, ..before });
+    }
+
+    #[test]
+    fn topic_settings_are_sent_as_labels() {
+        let options = update("--max-message-bytes 5MiB --cleanup-policy compact");
+        let labels = changed(StreamSettings::default(), &options).labels;
+        assert_eq!(labels["kafka.max.message.bytes"], "5242880");
+        assert_eq!(labels["kafka.cleanup.policy"], "compact");
     }
 
     #[test]

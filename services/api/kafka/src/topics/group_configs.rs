@@ -5,8 +5,10 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::v1;
 
 use super::Refused;
+use super::rights::{check_manages, check_permission};
 use super::settings::{DELETE, Kind, SET, Told};
 use crate::groups::{change_queues, first_queue, settings_of_queues};
+use crate::topic::internal::PRESETS;
 use crate::{Caller, group_ids};
 
 const RESET: &str = "share.auto.offset.reset";
@@ -67,11 +69,18 @@ pub(super) async fn alter<C: Caller>(
     }
     let name = group_ids::name_of(id)?;
     let mut queues = settings_of_queues(caller, name.as_str()).await?;
+    let needs_queue = queues.is_empty()
+        && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0);
     if is_trial {
+        if needs_queue && caller.known(PRESETS).is_none() {
+            check_manages(caller, PRESETS).await?;
+        }
+        for stream in queues.iter().map(|(stream, _)| stream.as_str()).chain(needs_queue.then_some(PRESETS)) {
+            check_permission(caller, "consume", &format!("{stream}@{name}")).await?;
+        }
         return Ok(());
     }
-    if queues.is_empty() && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0)
-    {
+    if needs_queue {
         let first = first_queue(caller).await.map_err(|mut error| {
             error.message = format!(
                 "cannot store the settings of share group {id}, which has not subscribed to a topic yet. \
@@ -137,6 +146,33 @@ impl Wanted {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fake::FakeBus;
+
+    #[tokio::test]
+    async fn validate_only_needs_the_permission_of_the_change() {
+        for (granted, is_allowed) in [("shop/orders@mails", true), ("shop/orders@other", false)] {
+            let bus = FakeBus::default();
+            bus.on(|_: v1::WhoAmIRequest| {
+                Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..Default::default() })
+            });
+            bus.on(|_: v1::ListGroupsRequest| {
+                let stream = Some(v1::StreamRef { stream: "orders".into(), ..Default::default() });
+                let groups = vec![v1::GroupSummary { stream, is_queue: true, ..Default::default() }];
+                Ok(v1::ListGroupsResponse { groups, ..Default::default() })
+            });
+            bus.on(|_: v1::GetGroupRequest| {
+                let group = v1::Group { queue: Some(Default::default()), ..Default::default() };
+                Ok(v1::GetGroupResponse { group: Some(group) })
+            });
+            bus.on(move |request: v1::CheckAccessRequest| {
+                let allowed = request.permission == "consume" && request.resource == granted;
+                Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
+            });
+            let changes = [(LOCK.into(), SET, Some("15000".into()))];
+            let result = alter(&bus.caller(), "mails", &changes, false, true).await;
+            assert_eq!(result.is_ok(), is_allowed, "{granted}");
+        }
+    }
 
     #[test]
     fn what_a_queue_has_is_taken_and_nothing_else() {

@@ -104,11 +104,23 @@ impl<'a, C: Caller> Rights<'a, C> {
 /// # Errors
 /// TOPIC_AUTHORIZATION_FAILED, with what would help.
 pub(super) async fn check_manages<C: Caller>(caller: &C, stream: &str) -> Result<(), Refused> {
+    check_permission(caller, "manage-streams", stream).await
+}
+
+/// Checks a permission on `STREAM` or `STREAM@GROUP` of the client's tenant, for a validate-only request.
+///
+/// # Errors
+/// See [`check_manages`].
+pub(super) async fn check_permission<C: Caller>(
+    caller: &C,
+    permission: &str,
+    resource: &str,
+) -> Result<(), Refused> {
     let who = caller.call(v1::WhoAmIRequest {}).await?;
     let request = v1::CheckAccessRequest {
         principal: String::new(),
-        permission: "manage-streams".to_owned(),
-        resource: format!("{}/{stream}", who.tenant),
+        permission: permission.to_owned(),
+        resource: format!("{}/{resource}", who.tenant),
     };
     let answer = caller.call(request).await?;
     match answer.allowed {

@@ -2,7 +2,7 @@
 //!
 //! A key is kind u8 ‖ tenant u32 ‖ the group's name ‖ 0 ‖ stream u64, and of positions partition u32, all big-endian: kind 0 is the group with its
 //! members ([`v1::StoredGroup`]), kind 1 how far a partition is handled ([`v1::StoredPositions`]). Kinds 2 to 4 are of work queues (`queue/rows.rs`),
-//! kind 5 is of transactions (`transactions.rs`).
+//! kind 5 is of transactions (`transactions.rs`), and kind 6 of Kafka membership (`kafka/stored.rs`).
 
 use std::time::{Duration, Instant};
 

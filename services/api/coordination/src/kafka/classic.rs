@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
+use meridian_wire::v1;
+use v1::stored_classic_group::Phase as StoredPhase;
 
 use super::{MEMBER_BYTES, MEMBERS};
+use crate::queue_settings::millis;
 
 /// A new group waits so long for more than the first, so that copies of a service that start together begin together.
 const SETTLE: Duration = Duration::from_millis(100);
@@ -614,6 +617,76 @@ impl<W> Classic<W> {
     /// How long a new generation waits for all.
     fn patience(&self) -> Duration {
         self.members.values().map(|member| member.profile.patience).max().unwrap_or_default()
+    }
+}
+
+impl<W> Classic<W> {
+    /// The state that another coordinator needs to continue the current generation.
+    pub fn to_stored(&self) -> v1::StoredClassicGroup {
+        let protocol = |protocol: &Protocol| v1::StoredClassicProtocol {
+            name: protocol.name.to_string(),
+            metadata: protocol.metadata.clone(),
+        };
+        let member = |member: &Member<W>| v1::StoredClassicMember {
+            instance: member.instance.as_deref().map(str::to_owned),
+            client_id: member.profile.client.to_string(),
+            host: member.profile.host.to_string(),
+            session_timeout_ms: millis(member.profile.session),
+            rebalance_timeout_ms: millis(member.profile.patience),
+            protocols: member.profile.protocols.iter().map(protocol).collect(),
+            assignment: member.share.clone(),
+        };
+        let phase = match self.phase {
+            Phase::Empty | Phase::Joining { .. } => StoredPhase::Joining,
+            Phase::Sharing { .. } => StoredPhase::Syncing,
+            Phase::Stable { .. } => StoredPhase::Stable,
+        };
+        v1::StoredClassicGroup {
+            phase: phase.into(),
+            generation: self.generation,
+            protocol_type: self.protocol_type.to_string(),
+            protocol: self.protocol.to_string(),
+            leader: self.leader.to_string(),
+            members: self.members.iter().map(|(id, one)| (id.to_string(), member(one))).collect(),
+        }
+    }
+
+    /// Restores a group. All timeouts start again at `now`.
+    pub fn from_stored(stored: v1::StoredClassicGroup, now: Instant) -> Self {
+        let phase = match stored.phase() {
+            StoredPhase::Unspecified | StoredPhase::Joining => Phase::Joining { since: now, quiet: now },
+            StoredPhase::Syncing => Phase::Sharing { since: now },
+            StoredPhase::Stable => Phase::Stable { since: now },
+        };
+        // Bytes are copied, so that a member does not keep the whole row in memory.
+        let protocol = |protocol: v1::StoredClassicProtocol| Protocol {
+            name: protocol.name.into(),
+            metadata: Bytes::copy_from_slice(&protocol.metadata),
+        };
+        let member = |member: v1::StoredClassicMember| Member {
+            instance: member.instance.map(Arc::from),
+            profile: Profile {
+                client: member.client_id.into(),
+                host: member.host.into(),
+                session: Duration::from_millis(member.session_timeout_ms),
+                patience: Duration::from_millis(member.rebalance_timeout_ms),
+                protocols: member.protocols.into_iter().map(protocol).collect(),
+            },
+            share: Bytes::copy_from_slice(&member.assignment),
+            heard: now,
+            joins: None,
+            asks: None,
+            // The members of a stable group do not send SyncGroup again.
+            has_asked: matches!(phase, Phase::Stable { .. }),
+        };
+        Self {
+            phase,
+            protocol_type: stored.protocol_type.into(),
+            protocol: stored.protocol.into(),
+            leader: stored.leader.into(),
+            members: stored.members.into_iter().map(|(id, one)| (id.into(), member(one))).collect(),
+            ..Self::new(stored.generation)
+        }
     }
 }
 

@@ -86,6 +86,13 @@ impl Rig {
         }
     }
 
+    /// Replaces the group with one that is restored from its stored form.
+    fn fail_over(&mut self) {
+        let stored = self.group.to_stored();
+        self.group = Classic::from_stored(stored.clone(), self.now);
+        assert_eq!(self.group.to_stored(), stored);
+    }
+
     /// A group of these, who work.
     fn stable(members: &[&'static str]) -> Self {
         let mut rig = Self::new();
@@ -108,6 +115,53 @@ impl Rig {
 
 fn refused(error: ResponseError) -> Option<Answer> {
     Some(Answer::Refused(error))
+}
+
+#[test]
+fn stable_group_survives_failover_until_a_session_expires() {
+    let mut rig = Rig::stable(&["a", "b"]);
+    rig.now += SESSION * 2;
+    rig.fail_over();
+    // Longer than the rebalance timeout.
+    for _ in 0..6 {
+        rig.wait(SESSION / 2);
+        assert_eq!([rig.beat("a", 1), rig.beat("b", 1)], [Some(Answer::Done), Some(Answer::Done)]);
+    }
+    assert_eq!(rig.commits("b", 1), Ok(()));
+    assert_eq!(&rig.group.members()["b"].share[..], b"b");
+
+    rig.fail_over();
+    rig.wait(SESSION / 2);
+    rig.beat("a", 1);
+    rig.wait(SESSION / 2);
+    assert_eq!(rig.beat("a", 1), refused(ResponseError::RebalanceInProgress), "b has timed out");
+}
+
+#[test]
+fn rebalance_continues_after_failover() {
+    let mut rig = Rig::stable(&["a", "b"]);
+    assert_eq!(rig.join("a", &["range"]), None);
+    rig.fail_over();
+    assert_eq!(rig.beat("b", 1), refused(ResponseError::RebalanceInProgress));
+    assert_eq!(rig.join("a", &["range"]), None);
+    assert!(matches!(rig.join("b", &["range"]), Some(Answer::Joined(Joined { generation: 2, .. }))));
+    rig.fail_over();
+    assert_eq!(rig.commits("b", 2), Err(ResponseError::RebalanceInProgress));
+    assert!(matches!(rig.share("a", 2, &["a", "b"]), Some(Answer::Share { .. })));
+    assert_eq!(rig.group.state(), "Stable");
+}
+
+#[test]
+fn static_member_keeps_its_generation_after_failover() {
+    let mut rig = Rig::new();
+    let start = |id| Ask::Join(join(who("", Some("pod")), id, &["range"]));
+    rig.ask("a", start("a"));
+    rig.wait(SETTLE);
+    rig.share("a", 1, &["a"]);
+    rig.fail_over();
+    let joined = rig.ask("b", start("b"));
+    assert!(matches!(joined, Some(Answer::Joined(Joined { generation: 1, skips: true, .. }))));
+    assert_eq!(&rig.group.members()["b"].share[..], b"a");
 }
 
 fn share_of(text: &str) -> Answer {

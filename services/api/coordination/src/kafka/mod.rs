@@ -1,9 +1,10 @@
-//! The state machines of Kafka's two consumer group protocols.
+//! The state machines of Kafka's two consumer group protocols, and their stored form.
 
 pub mod assignors;
 pub mod claims;
 pub mod classic;
 pub mod modern;
+pub mod stored;
 
 /// Maximum number of members in a group.
 pub const MEMBERS: usize = 1000;

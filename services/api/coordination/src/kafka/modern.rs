@@ -13,10 +13,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
+use meridian_wire::v1;
 use uuid::Uuid;
 
 use super::assignors::{Assignor, Reader, TopicPartition};
 use super::{MEMBER_BYTES, MEMBERS};
+use crate::queue_settings::millis;
 
 /// Who is not heard for so long is gone.
 const SESSION: Duration = Duration::from_secs(45);
@@ -134,6 +136,82 @@ impl Member {
         let silent = self.heard + SESSION;
         self.asked_back.map_or(silent, |since| silent.min(since + self.patience))
     }
+
+    /// The member's state without its timers. A heartbeat that leaves this unchanged needs no write.
+    pub fn to_stored(&self) -> v1::StoredModernMember {
+        let strings = |names: &[Arc<str>]| -> Vec<String> { names.iter().map(ToString::to_string).collect() };
+        v1::StoredModernMember {
+            instance: self.instance.as_deref().map(str::to_owned),
+            rack: self.rack.as_deref().map(str::to_owned),
+            client_id: self.client.to_string(),
+            host: self.host.to_string(),
+            epoch: self.epoch,
+            previous_epoch: self.before,
+            rebalance_timeout_ms: millis(self.patience),
+            assignor: self.assignor.map_or("", Assignor::name).to_owned(),
+            topic_names: strings(&self.names),
+            pattern: self.matched.as_ref().map(|matched| matched.pattern.to_string()),
+            matched_names: self.matched.as_ref().map(|matched| strings(&matched.names)).unwrap_or_default(),
+            partition_counts: self.topics.iter().map(|(topic, count)| (topic.to_string(), *count)).collect(),
+            target: encode_partitions(self.target.iter().map(|partition| (partition, &0))),
+            assigned: encode_partitions(self.has.iter()),
+            revoking: encode_partitions(self.gives_up.iter()),
+            reported: encode_partitions(self.reported.iter().map(|partition| (partition, &0))),
+        }
+    }
+
+    fn from_stored(stored: v1::StoredModernMember, now: Instant) -> Self {
+        let names: Arc<[Arc<str>]> = stored.matched_names.into_iter().map(Arc::<str>::from).collect();
+        let topic = |(topic, count): (String, i32)| Some((Uuid::parse_str(&topic).ok()?, count));
+        Self {
+            instance: stored.instance.map(Arc::from),
+            rack: stored.rack.map(Arc::from),
+            client: stored.client_id.into(),
+            host: stored.host.into(),
+            names: stored.topic_names.into_iter().map(Arc::from).collect(),
+            // Revision 0 makes the next heartbeat match the pattern again.
+            matched: stored.pattern.map(|pattern| Matched { pattern: pattern.into(), revision: 0, names }),
+            epoch: stored.epoch,
+            target: decode_partitions(&stored.target).into_keys().collect(),
+            has: decode_partitions(&stored.assigned),
+            gives_up: decode_partitions(&stored.revoking),
+            asked_back: (!stored.revoking.is_empty()).then_some(now),
+            reported: decode_partitions(&stored.reported).into_keys().collect(),
+            topics: stored.partition_counts.into_iter().filter_map(topic).collect(),
+            assignor: Assignor::of(&stored.assignor),
+            patience: Duration::from_millis(stored.rebalance_timeout_ms),
+            heard: now,
+            before: stored.previous_epoch,
+        }
+    }
+}
+
+/// Groups partitions by topic and by the epoch of their assignment.
+fn encode_partitions<'a>(
+    partitions: impl Iterator<Item = (&'a TopicPartition, &'a i32)>,
+) -> Vec<v1::StoredKafkaPartitions> {
+    let mut lists: BTreeMap<(Uuid, i32), Vec<i32>> = BTreeMap::new();
+    for (partition, epoch) in partitions {
+        lists.entry((partition.topic, *epoch)).or_default().push(partition.partition);
+    }
+    let lists = lists.into_iter().map(|((topic, epoch), partitions)| v1::StoredKafkaPartitions {
+        topic_id: topic.as_bytes().to_vec().into(),
+        epoch,
+        partitions,
+    });
+    lists.collect()
+}
+
+/// Each partition with the epoch of its assignment.
+fn decode_partitions(lists: &[v1::StoredKafkaPartitions]) -> BTreeMap<TopicPartition, i32> {
+    let mut epochs = BTreeMap::new();
+    for list in lists {
+        let Ok(topic) = Uuid::from_slice(&list.topic_id) else { continue };
+        for &partition in &list.partitions {
+            epochs.insert(TopicPartition { topic, partition }, list.epoch);
+        }
+    }
+    epochs
 }
 
 fn following(epoch: i32) -> i32 {
@@ -153,6 +231,25 @@ impl Modern {
     /// A group without members. Its first epoch follows this one.
     pub fn new(epoch: i32) -> Self {
         Self { epoch, assignor: Assignor::default(), members: BTreeMap::new() }
+    }
+
+    /// The state that another coordinator needs to continue with the same epochs and assignments.
+    pub fn to_stored(&self) -> v1::StoredModernGroup {
+        v1::StoredModernGroup {
+            epoch: self.epoch,
+            assignor: self.assignor.name().to_owned(),
+            members: self.members.iter().map(|(id, member)| (id.to_string(), member.to_stored())).collect(),
+        }
+    }
+
+    /// Restores a group. All timeouts start again at `now`.
+    pub fn from_stored(stored: v1::StoredModernGroup, now: Instant) -> Self {
+        let members = stored.members.into_iter();
+        Self {
+            epoch: stored.epoch,
+            assignor: Assignor::of(&stored.assignor).unwrap_or_default(),
+            members: members.map(|(id, member)| (id.into(), Member::from_stored(member, now))).collect(),
+        }
     }
 
     /// Takes a sign of life.

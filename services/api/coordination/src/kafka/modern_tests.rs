@@ -63,6 +63,34 @@ fn who_comes_gets_what_others_have_given_up_and_not_before() {
 }
 
 #[test]
+fn failover_at_any_step_changes_no_response() {
+    let (mut group, now) = (Modern::new(0), Instant::now());
+    let mut stored = group.to_stored();
+    let mut send = |beat: Beat| {
+        let mut restored = Modern::from_stored(stored.clone(), now);
+        assert_eq!((restored.state(), restored.due_at()), (group.state(), group.due_at()));
+        let response = group.hear(beat.clone(), now);
+        assert_eq!(restored.hear(beat, now), response);
+        stored = restored.to_stored();
+        assert_eq!(stored, group.to_stored());
+        response
+    };
+    let matched =
+        Some(Matched { pattern: "o.*".into(), revision: 7, names: vec![Arc::<str>::from("orders")].into() });
+    let first = Beat { instance: Some("pod".into()), assignor: Some(Assignor::Range), ..beat("a", 0, ONE) };
+    send(Beat { matched, ..first.clone() }).unwrap();
+    send(beat("b", 0, ONE)).unwrap();
+    let kept = send(beat("a", 1, ONE)).unwrap().has;
+    assert!(numbers(&send(beat("b", 2, ONE)).unwrap().has).is_empty(), "a has not released any yet");
+    // The second time, the member has missed the response.
+    for _ in 0..2 {
+        assert_eq!(send(Beat { owns: kept.clone(), ..beat("a", 1, ONE) }).unwrap().epoch, 2);
+    }
+    assert_eq!(numbers(&send(beat("b", 2, ONE)).unwrap().has).len(), 2);
+    assert_eq!(send(Beat { member: "c".into(), ..first }), Err(ResponseError::UnreleasedInstanceId));
+}
+
+#[test]
 fn epochs_begin_with_a_zero_byte() {
     for first in [0, LAST - 1, LAST, 62_000_000, i32::MAX] {
         let (mut group, now) = (Modern::new(first), Instant::now());

@@ -3,7 +3,7 @@
 //! Flows in: what members ask, and time. Flows out: answers, and signs of life to the bus, each on behalf of a member that may give it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,13 @@ use meridian_coordination::kafka::MEMBER_BYTES;
 use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_coordination::kafka::claims::{Claim, Claims, are_connected};
 use meridian_coordination::kafka::classic::{Answer, Ask, Classic, Join, Who};
-use meridian_coordination::kafka::modern::{Beat, Modern, Told};
+use meridian_coordination::kafka::modern::{Beat, Member, Modern, Told};
 use meridian_types::{Clock as _, StreamId, StreamName, SystemClock};
-use meridian_wire::Reason;
+use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
+use v1::stored_kafka_group::Protocol as StoredProtocol;
 
 use super::seat::{Life, Place, Seat};
 use super::{BYTES, GroupName};
@@ -39,15 +41,62 @@ const HOSTS: usize = 5;
 /// Generations count on from the seconds since this one, in 2025: so they rise also where another node goes on with a group.
 const FIRST: u64 = 1_735_689_600;
 
+/// State that the groups under one ID share.
+#[derive(Default)]
+pub(super) struct Shared {
+    /// Memory used by all groups of the node, in bytes.
+    pub taken: Arc<AtomicUsize>,
+    /// Increases whenever the stored form of a group may have changed.
+    pub revision: AtomicU64,
+    /// Cancelled when the groups in memory are no longer authoritative.
+    pub unloaded: CancellationToken,
+}
+
+impl Shared {
+    /// Runs a task until the groups are unloaded.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let unloaded = self.unloaded.clone();
+        tokio::spawn(async move { unloaded.run_until_cancelled(task).await });
+    }
+
+    fn mark_changed(&self) {
+        self.revision.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
 /// A member's part for the bus.
 #[derive(Clone)]
 pub(crate) struct Guest<C> {
-    /// On its behalf the group does what the member may do.
-    pub caller: C,
+    /// On its behalf the group does what the member may do. Credentials are not stored, so a restored member has `None` until its next request.
+    pub caller: Option<C>,
     pub host: Arc<str>,
     /// What it reads.
     pub streams: BTreeMap<StreamId, StreamName>,
     pub claims: Claims,
+}
+
+impl<C> Guest<C> {
+    fn to_stored(&self) -> v1::StoredKafkaClient {
+        let streams = self.streams.iter().map(|(id, name)| (id.0, name.to_string())).collect();
+        let mut stored = v1::StoredKafkaClient { host: self.host.to_string(), streams, ..Default::default() };
+        for claim in &self.claims {
+            match claim {
+                Claim::Principal(principal) => stored.principal.clone_from(principal),
+                Claim::Protocol(protocol) => stored.protocol_type = Some(protocol.to_string()),
+                Claim::Stream(_) => {}
+            }
+        }
+        stored
+    }
+
+    fn from_stored(stored: v1::StoredKafkaClient) -> Self {
+        let stream = |(id, name): (u64, String)| Some((StreamId(id), StreamName::new(name).ok()?));
+        let streams: BTreeMap<_, _> = stored.streams.into_iter().filter_map(stream).collect();
+        let mut claims: Claims = streams.keys().copied().map(Claim::Stream).collect();
+        claims.insert(Claim::Principal(stored.principal));
+        claims.extend(stored.protocol_type.map(|protocol| Claim::Protocol(protocol.into())));
+        Self { caller: None, host: stored.host.into(), streams, claims }
+    }
 }
 
 /// By which of Kafka's protocols the members work together.
@@ -105,7 +154,7 @@ impl<C> State<C> {
     /// All on whose behalf the bus may be asked.
     fn hosts(&self) -> impl Iterator<Item = &Guest<C>> {
         let at_door = self.at_door.iter().filter(|(at, _)| at.elapsed() < AT_DOOR);
-        self.guests.values().chain(at_door.map(|(_, guest)| guest))
+        self.guests.values().chain(at_door.map(|(_, guest)| guest)).filter(|guest| guest.caller.is_some())
     }
 
     fn expire_reservations(&mut self) {
@@ -131,13 +180,12 @@ pub(crate) struct Group<C: Caller> {
     state: Mutex<State<C>>,
     /// Something is due earlier than it was.
     pub(super) sooner: Arc<Notify>,
-    /// What all groups take.
-    taken: Arc<AtomicUsize>,
+    shared: Arc<Shared>,
 }
 
 impl<C: Caller> Drop for Group<C> {
     fn drop(&mut self) {
-        self.taken.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+        self.shared.taken.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
     }
 }
 
@@ -153,11 +201,42 @@ fn tell(told: Vec<(oneshot::Sender<Answer>, Answer)>) {
 }
 
 impl<C: Caller> Group<C> {
-    pub(super) fn new(name: GroupName, taken: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(name: GroupName, shared: Arc<Shared>) -> Self {
         let members = Members::Classic(Classic::new(first_generation()));
         let (guests, reserved, seats) = Default::default();
         let state = State { members, guests, at_door: None, reserved, seats, bytes: 0 };
-        Self { name, state: Mutex::new(state), sooner: Arc::default(), taken }
+        Self { name, state: Mutex::new(state), sooner: Arc::default(), shared }
+    }
+
+    /// The stored form of the group, or `None` if it has no members.
+    pub(super) fn to_stored(&self) -> Option<v1::StoredKafkaGroup> {
+        let state = self.state.lock();
+        let protocol = match &state.members {
+            members if members.are_none() => return None,
+            Members::Classic(classic) => StoredProtocol::Classic(classic.to_stored()),
+            Members::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
+        };
+        let clients = state.guests.iter().map(|(id, guest)| (id.to_string(), guest.to_stored())).collect();
+        Some(v1::StoredKafkaGroup { protocol: Some(protocol), clients })
+    }
+
+    /// Fills a new group with its stored members.
+    pub(super) fn restore(self: &Arc<Self>, stored: v1::StoredKafkaGroup) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.members = match stored.protocol {
+            Some(StoredProtocol::Classic(classic)) => Members::Classic(Classic::from_stored(classic, now)),
+            Some(StoredProtocol::Modern(modern)) => Members::Modern(Modern::from_stored(modern, now)),
+            None => return,
+        };
+        let clients = stored.clients.into_iter();
+        state.guests = clients.map(|(id, client)| (id.into(), Guest::from_stored(client))).collect();
+        self.arrange(&mut state);
+        self.sooner.notify_one();
+    }
+
+    /// Whether this copy of the group is outdated, so that clients must look up the coordinator again.
+    pub fn is_unloaded(&self) -> bool {
+        self.shared.unloaded.is_cancelled()
     }
 
     /// Lets a member of the classic protocol in, and waits until its generation begins.
@@ -197,8 +276,13 @@ impl<C: Caller> Group<C> {
                 self.sooner.notify_one();
             }
         }
+        let answer = self.shared.unloaded.run_until_cancelled(answer).await;
+        if !changes_nothing {
+            // The step that produced the answer may not have marked its change yet.
+            self.shared.mark_changed();
+        }
         // Nobody answers where the listener is closed.
-        answer.await.unwrap_or(Answer::Refused(ResponseError::NotCoordinator))
+        answer.and_then(Result::ok).unwrap_or(Answer::Refused(ResponseError::NotCoordinator))
     }
 
     /// Takes a sign of life by the consumer protocol.
@@ -219,8 +303,14 @@ impl<C: Caller> Group<C> {
             return Err(others);
         };
         let id = beat.member.clone();
+        let stored = modern.members().get(&id).map(Member::to_stored);
         let told = modern.hear(beat, Instant::now())?;
-        let reads_as_before = state.guests.get(&id).is_some_and(|before| before.streams == guest.streams);
+        // A heartbeat changes other members only if it also changes its own.
+        if stored != modern.members().get(&id).map(Member::to_stored) {
+            self.shared.mark_changed();
+        }
+        let is_same = |before: &Guest<C>| before.caller.is_some() && before.claims == guest.claims;
+        let reads_as_before = state.guests.get(&id).is_some_and(is_same);
         state.guests.insert(id, guest);
         if !reads_as_before {
             self.arrange(&mut state);
@@ -263,9 +353,16 @@ impl<C: Caller> Group<C> {
         see(&self.state.lock().members)
     }
 
-    /// Whether a client with this member id belongs to the group.
-    pub(super) fn has_member(&self, member: &str) -> bool {
-        self.state.lock().guests.contains_key(member)
+    /// Returns whether the group has this member. If the member was restored and `caller` has its principal, the group acts through `caller`
+    /// from now on, and takes over the seats of the member's streams.
+    pub(super) fn attach(self: &Arc<Self>, member: &str, caller: &C) -> bool {
+        let mut state = self.state.lock();
+        let Some(guest) = state.guests.get_mut(member) else { return false };
+        if guest.caller.is_none() && guest.claims.contains(&Claim::Principal(caller.sight().of)) {
+            guest.caller = Some(caller.clone());
+            self.arrange(&mut state);
+        }
+        true
     }
 
     /// Whether a member, or a client that is joining, has one of these claims.
@@ -357,7 +454,7 @@ impl<C: Caller> Group<C> {
     async fn admit(self: &Arc<Self>, guest: &Guest<C>, id: &Arc<str>) -> Result<(), ResponseError> {
         let seat = {
             let mut state = self.state.lock();
-            if self.taken.load(Ordering::Relaxed) >= BYTES && !state.members.has(id) {
+            if self.shared.taken.load(Ordering::Relaxed) >= BYTES && !state.members.has(id) {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             // One stream decides for all, the same one in each region: otherwise each might have some, and wait for the others.
@@ -388,7 +485,7 @@ impl<C: Caller> Group<C> {
         }
         let seat = Arc::new(Seat::new(stream, name.clone(), self.name.name.to_string()));
         state.seats.insert(stream, seat.clone());
-        tokio::spawn(sit(Arc::downgrade(self), seat.clone()));
+        self.shared.spawn(sit(Arc::downgrade(self), seat.clone()));
         seat
     }
 
@@ -405,7 +502,8 @@ impl<C: Caller> Group<C> {
         if !state.guests.is_empty() {
             state.at_door = None;
         }
-        let read: BTreeMap<_, _> = state.guests.values().flat_map(|guest| &guest.streams).collect();
+        let attached = state.guests.values().filter(|guest| guest.caller.is_some());
+        let read: BTreeMap<_, _> = attached.flat_map(|guest| &guest.streams).collect();
         let new = read.into_iter().filter(|(stream, _)| !state.seats.contains_key(stream));
         let new: Vec<(StreamId, StreamName)> = new.map(|(stream, name)| (*stream, name.clone())).collect();
         for (stream, name) in new {
@@ -416,7 +514,8 @@ impl<C: Caller> Group<C> {
         }
         let before = std::mem::replace(&mut state.bytes, MEMBER_BYTES + state.members.bytes());
         // Wraps around where it has become less.
-        self.taken.fetch_add(state.bytes.wrapping_sub(before), Ordering::Relaxed);
+        self.shared.taken.fetch_add(state.bytes.wrapping_sub(before), Ordering::Relaxed);
+        self.shared.mark_changed();
     }
 
     /// On whose behalf the bus is asked for a place, and what it is told of where all are; none: nobody wants it any more.
@@ -424,7 +523,7 @@ impl<C: Caller> Group<C> {
         let state = self.state.lock();
         let guests: Vec<&Guest<C>> =
             state.hosts().filter(|guest| guest.streams.contains_key(&seat.stream)).collect();
-        let caller = guests.get(turn % guests.len().max(1))?.caller.clone();
+        let caller = guests.get(turn % guests.len().max(1))?.caller.clone()?;
         let mut hosts: Vec<&str> = guests.iter().map(|guest| &*guest.host).collect();
         hosts.sort_unstable();
         hosts.dedup();
@@ -449,20 +548,11 @@ impl<C: Caller> Group<C> {
         let mut state = self.state.lock();
         let decides = state.guests.values().filter_map(|guest| guest.streams.keys().next()).min();
         if decides == Some(&seat.stream) {
-            state.at_door = state.guests.values().next().map(|guest| (Instant::now(), guest.clone()));
+            let attached = state.guests.values().find(|guest| guest.caller.is_some()).cloned();
+            state.at_door = attached.map(|guest| (Instant::now(), guest));
             state.members.disband(ResponseError::UnknownMemberId);
             self.arrange(&mut state);
         }
-    }
-
-    /// Another node looks after the group by now.
-    fn disband(self: &Arc<Self>, seat: &Seat, life: &Life) {
-        let mut state = self.state.lock();
-        state.members.disband(ResponseError::NotCoordinator);
-        state.at_door = None;
-        state.seats.remove(&seat.stream);
-        seat.set(life, Place::Free);
-        self.arrange(&mut state);
     }
 }
 
@@ -502,8 +592,11 @@ async fn sit<C: Caller>(group: Weak<Group<C>>, seat: Arc<Seat>) {
                 tokio::time::sleep(PAUSE).await;
             }
             Err(error) if error.reason == Reason::GroupMemberFenced => {
-                tracing::debug!(group = %here.name.name, "another node now coordinates this Kafka consumer group");
-                return here.disband(&seat, &life);
+                // An unwanted seat may have gone to another group under this ID, on this node.
+                if here.state.lock().wants(seat.stream) {
+                    tracing::debug!(group = %here.name.name, "another node now coordinates this Kafka consumer group");
+                    return here.shared.unloaded.cancel();
+                }
             }
             Err(error) => {
                 drop(here);

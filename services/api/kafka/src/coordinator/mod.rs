@@ -1,18 +1,19 @@
-//! The groups of Kafka's clients that this node coordinates. What a group decides is in the pure cores `classic` and `modern`; positions, and
-//! which node coordinates it, are the bus's.
+//! The groups of Kafka's clients that this node coordinates. The state machines are in `meridian_coordination::kafka`. The bus stores
+//! membership and positions, and decides which node coordinates a group.
 //!
 //! Flows in: what members ask. Flows out: answers, and signs of life to the bus on behalf of all members. Must never ask the bus for anything on
 //! behalf of somebody who is not here.
 
 pub(crate) mod group;
+pub(crate) mod membership;
 pub(crate) mod patterns;
 pub(crate) mod seat;
 pub(crate) mod share;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::claims::{Claim, Claims};
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use crate::bus::Caller;
 use crate::{group_ids, refusals};
 use group::{Group, Members};
+use membership::Membership;
 use patterns::Patterns;
 use share::Shares;
 use share::room::Room;
@@ -30,8 +32,8 @@ use share::room::Room;
 const BYTES: usize = 64 << 20;
 /// Share groups, whose events count too, get no more beyond this: they leave the rest to others.
 const SHARE_BYTES: usize = BYTES / 4 * 3;
-/// A group that has no members is forgotten after this.
-const IDLE: Duration = Duration::from_secs(10);
+/// How often a loaded group ID is checked for a new coordinator and for unsaved changes.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A group is of a tenant, whatever streams it reads.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -54,12 +56,16 @@ impl GroupName {
         let tenant = caller.tenant().map_err(|error| refusals::of_group(&error))?;
         Ok(Self { tenant, name })
     }
+
+    /// Whether another node coordinates the group now. False during an election.
+    pub fn has_moved<C: Caller>(&self, caller: &C) -> bool {
+        caller.coordinator(self.name.as_str()).is_some_and(|node| node != caller.world().me)
+    }
 }
 
 /// See the module.
 pub(crate) struct Groups<C: Caller> {
-    /// The groups under each id, oldest first. There are several if unrelated teams use it: see [`Claims`].
-    by_name: Mutex<HashMap<GroupName, Vec<Arc<Group<C>>>>>,
+    by_name: Mutex<HashMap<GroupName, Arc<Membership<C>>>>,
     /// What they take, by their own word.
     taken: Arc<AtomicUsize>,
     /// What their members' patterns match.
@@ -76,9 +82,32 @@ impl<C: Caller> Default for Groups<C> {
 }
 
 impl<C: Caller> Groups<C> {
+    /// Loads the members under an ID, unless they are in memory. The other methods see only loaded groups.
+    ///
+    /// # Errors
+    /// NOT_COORDINATOR if the log is unavailable.
+    pub async fn load(
+        self: &Arc<Self>,
+        caller: &C,
+        name: &GroupName,
+    ) -> Result<Arc<Membership<C>>, ResponseError> {
+        let membership = {
+            let mut by_name = self.by_name.lock();
+            let loaded = by_name.get(name).filter(|known| !known.is_unloaded()).cloned();
+            loaded.unwrap_or_else(|| {
+                let new = Arc::new(Membership::new(name.clone(), caller.clone(), self.taken.clone()));
+                by_name.insert(name.clone(), new.clone());
+                tokio::spawn(maintain(Arc::downgrade(self), name.clone(), Arc::downgrade(&new)));
+                new
+            })
+        };
+        membership.load(caller).await?;
+        Ok(membership)
+    }
+
     /// The groups under an id that somebody has asked for lately.
     pub fn all(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
-        self.by_name.lock().get(name).cloned().unwrap_or_default()
+        self.by_name.lock().get(name).map(|membership| membership.groups()).unwrap_or_default()
     }
 
     /// Those that have members.
@@ -86,77 +115,41 @@ impl<C: Caller> Groups<C> {
         self.all(name).into_iter().filter(|group| !group.look(Members::are_none)).collect()
     }
 
-    /// The group that has this member, or else the group of the caller's principal.
+    /// The group that has this member, or else the group of the caller's principal. Attaches the caller to a restored member.
     pub fn find(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
         let all = self.all(name);
         let of_caller = || {
             let claims = Claims::from([Claim::Principal(caller.sight().of)]);
             all.iter().find(|group| group.has_any(&claims))
         };
-        all.iter().find(|group| group.has_member(member)).or_else(of_caller).cloned()
-    }
-
-    /// The group for a client with these claims. If they connect several groups, the members of the newer ones rejoin into the oldest.
-    ///
-    /// # Errors
-    /// There is no room for another one.
-    pub fn open(self: &Arc<Self>, name: &GroupName, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
-        let mut by_name = self.by_name.lock();
-        let known = by_name.get(name).cloned().unwrap_or_default();
-        let related: Vec<&Arc<Group<C>>> = known.iter().filter(|group| group.has_any(claims)).collect();
-        related.iter().skip(1).for_each(|group| group.dissolve());
-        let group = match related.first().copied().or_else(|| known.iter().find(|group| group.is_unclaimed()))
-        {
-            Some(group) => group.clone(),
-            None if self.taken.load(Ordering::Relaxed) >= BYTES => {
-                return Err(ResponseError::GroupMaxSizeReached);
-            }
-            None => {
-                let group = Arc::new(Group::new(name.clone(), self.taken.clone()));
-                by_name.entry(name.clone()).or_default().push(group.clone());
-                tokio::spawn(attend(Arc::downgrade(self), Arc::downgrade(&group)));
-                group
-            }
-        };
-        group.reserve(claims);
-        Ok(group)
+        all.iter().find(|group| group.attach(member, caller)).or_else(of_caller).cloned()
     }
 
     /// All that a client's tenant has here.
     pub fn of(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
         let by_name = self.by_name.lock();
-        by_name.values().flatten().filter(|group| group.name.tenant == *tenant).cloned().collect()
+        let own = by_name.iter().filter(|(name, _)| name.tenant == *tenant);
+        own.flat_map(|(_, membership)| membership.groups()).collect()
     }
 
-    /// Forgets a group that nobody has or needs. False: somebody does.
-    fn forget(&self, group: &Weak<Group<C>>) -> bool {
+    /// Drops an ID from memory if it has no groups and no request uses it.
+    fn remove_unused(&self, name: &GroupName) {
         let mut by_name = self.by_name.lock();
-        let Some(group) = group.upgrade() else { return true };
-        // The map has it, and this function. Whoever else does may be about to join.
-        if Arc::strong_count(&group) > 2 || !group.is_unused() {
-            return false;
+        if by_name.get(name).is_some_and(|known| Arc::strong_count(known) == 1 && known.groups().is_empty()) {
+            by_name.remove(name);
         }
-        let mut others = by_name.remove(&group.name).unwrap_or_default();
-        others.retain(|other| !Arc::ptr_eq(other, &group));
-        if !others.is_empty() {
-            by_name.insert(group.name.clone(), others);
-        }
-        true
     }
 }
 
-/// Does what time brings to a group, until nobody needs it here any more.
-async fn attend<C: Caller>(groups: Weak<Groups<C>>, group: Weak<Group<C>>) {
+/// Calls [`Membership::maintain`] periodically, until the ID is dropped from memory.
+async fn maintain<C: Caller>(groups: Weak<Groups<C>>, name: GroupName, membership: Weak<Membership<C>>) {
     loop {
-        let (sooner, next) = match group.upgrade() {
-            Some(group) => (group.sooner.clone(), group.pass()),
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        match membership.upgrade() {
+            Some(membership) => membership.maintain().await,
             None => return,
-        };
-        let until = next.unwrap_or_else(|| Instant::now() + IDLE);
-        let has_news = tokio::time::timeout_at(until.into(), sooner.notified()).await.is_ok();
-        let is_idle = next.is_none() && !has_news;
-        if is_idle && groups.upgrade().is_none_or(|groups| groups.forget(&group)) {
-            return;
         }
+        let Some(groups) = groups.upgrade() else { return };
+        groups.remove_unused(&name);
     }
 }

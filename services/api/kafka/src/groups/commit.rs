@@ -83,7 +83,7 @@ impl<'a> Asked<'a> {
     ///
     /// # Errors
     /// What its client is to be told.
-    pub fn admit<C: Caller>(
+    pub async fn admit<C: Caller>(
         &self,
         session: &Session<C>,
         checks_member: bool,
@@ -107,6 +107,10 @@ impl<'a> Asked<'a> {
                 all.lanes.insert(*lane, notes::kept(Committed { offset, epoch, metadata }));
                 partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
             }
+        }
+        // Without a member, the stored seat of a group that is not loaded rejects the commit.
+        if !request.member_id.is_empty() {
+            session.groups().load(session.caller(), &name).await?;
         }
         // A tool that is not a member commits through the group that reads these streams.
         let reads = |group: &Arc<Group<C>>| by_stream.keys().any(|stream| group.seat(*stream).is_some());
@@ -160,7 +164,7 @@ async fn keep_all<C: Caller>(
     session: &Session<C>,
     asked: &Asked<'_>,
 ) -> Result<BTreeMap<Lane, ResponseError>, ResponseError> {
-    let (name, group, all) = asked.admit(session, true)?;
+    let (name, group, all) = asked.admit(session, true).await?;
     let kept =
         all.iter().map(|positions| keep(session.caller(), group.as_deref(), &name, positions)).collect();
     let mut refused = BTreeMap::new();
@@ -213,6 +217,10 @@ pub(super) async fn keep<C: Caller>(
         let kept = caller.call(request).await?;
         if kept.lost.is_empty() {
             return Ok(BTreeSet::new());
+        }
+        if group.is_some_and(Group::is_unloaded) || name.has_moved(caller) {
+            // The member still has its partitions at the new coordinator.
+            return Err(ApiError::new(Reason::NotLeader, "another node now coordinates the group"));
         }
         lost = kept.lost.into_iter().collect();
         if is_nobodys {

@@ -93,9 +93,11 @@ async fn hear<C: Caller>(
             "the member id is empty: the client must generate a member id and reuse it until the client exits",
         ));
     }
+    let membership = session.groups().load(session.caller(), &name).await?;
     if [LEAVES, AWAY].contains(&epoch) {
         let group = session.groups().find(&name, session.caller(), member);
         group.ok_or(ResponseError::UnknownMemberId)?.leave(&who, epoch == AWAY)?;
+        membership.save(session.caller()).await?;
         return Ok(Told { epoch, has: None, next: Duration::ZERO });
     }
     if epoch < 0 {
@@ -156,8 +158,10 @@ async fn hear<C: Caller>(
             owns.iter().flat_map(of).collect()
         }),
     };
-    let group = session.groups().open(&name, &guest.claims)?;
-    Ok(group.hear(guest, beat).await?)
+    let group = membership.open(&guest.claims)?;
+    let response = group.hear(guest, beat).await?;
+    membership.save(caller).await?;
+    Ok(response)
 }
 
 /// What a member reads by names, and by a pattern. What it does not say is as it was, and an empty pattern is none.

@@ -158,6 +158,7 @@ async fn fetch<C: Caller>(
     let caller = session.caller();
     let name = GroupName::of(caller, group)?;
     if let Some((member, epoch)) = member.filter(|(_, epoch)| *epoch >= 0) {
+        session.groups().load(caller, &name).await?;
         let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         group.look(|members| match members {
             Members::Modern(modern) => modern.check_fetch(member, epoch),

@@ -33,15 +33,21 @@ fn who(member: &str, instance: Option<&StrBytes>) -> Who {
     }
 }
 
-/// Asks a group that this node has. Of one that it does not have there are no members.
+/// Passes a request to the member's group, and returns the answer once the change is stored.
 async fn ask<C: Caller>(session: &Session<C>, group: &str, member: &str, ask: Ask) -> Answer {
     let caller = session.caller();
-    let group = GroupName::of(caller, group).map(|name| session.groups().find(&name, caller, member));
-    match group {
-        Ok(Some(group)) => group.ask(ask).await,
-        Ok(None) => Answer::Refused(ResponseError::UnknownMemberId),
-        Err(refused) => Answer::Refused(refused),
-    }
+    let answer = async {
+        let name = GroupName::of(caller, group)?;
+        let membership = session.groups().load(caller, &name).await?;
+        let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
+        let is_heartbeat = matches!(ask, Ask::Beat { .. });
+        let answer = group.ask(ask).await;
+        if !is_heartbeat {
+            membership.save(caller).await?;
+        }
+        Ok::<_, ResponseError>(answer)
+    };
+    answer.await.unwrap_or_else(Answer::Refused)
 }
 
 fn done(answer: Answer) -> Result<(), ResponseError> {
@@ -121,12 +127,17 @@ async fn join<C: Caller>(
     };
     let topics = subscribed(&join);
     let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
+    let membership = session.groups().load(session.caller(), &name).await?;
     let mut guest = rights::guest(session, &name, &join.who.member, &topics).await?;
     if *join.protocol_type != *CONSUMER {
         guest.claims.insert(Claim::Protocol(join.protocol_type.clone()));
     }
-    let group = session.groups().open(&name, &guest.claims)?;
-    Ok(group.join(guest, join).await)
+    let group = membership.open(&guest.claims)?;
+    let answer = group.join(guest, join).await;
+    if matches!(answer, Answer::Joined(_)) {
+        membership.save(session.caller()).await?;
+    }
+    Ok(answer)
 }
 
 /// The topics that a member reads, as far as it says so in a way that all consumers have. None: it is none.
@@ -198,6 +209,7 @@ async fn leave<C: Caller>(
     members: &[MemberIdentity],
 ) -> Result<Vec<MemberResponse>, ResponseError> {
     let name = GroupName::of(session.caller(), group)?;
+    let membership = session.groups().load(session.caller(), &name).await?;
     let mut permitted = Vec::new();
     if members.iter().any(|member| member.member_id.is_empty()) {
         permitted = rights::permitted(session, rights::CONSUME, &name).await?;
@@ -232,5 +244,6 @@ async fn leave<C: Caller>(
             .with_group_instance_id(member.group_instance_id.clone());
         told.push(response.with_error_code(code(left)));
     }
+    membership.save(session.caller()).await?;
     Ok(told)
 }

@@ -95,6 +95,7 @@ pub(crate) async fn offset_delete<C: Caller>(
 /// A group that the bus knows.
 async fn known<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
     let name = GroupName::of(session.caller(), id)?;
+    session.groups().load(session.caller(), &name).await?;
     let listed = list(session.caller(), name.name.as_str()).await;
     let is_none = listed.map_err(|error| refusals::of_group(&error))?.is_empty();
     if is_none { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }

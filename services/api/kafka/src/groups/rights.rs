@@ -109,6 +109,7 @@ pub(super) async fn permitted<C: Caller>(
     name: &GroupName,
 ) -> Result<Vec<Arc<Group<C>>>, ResponseError> {
     let (caller, mut permitted) = (session.caller(), Vec::new());
+    session.groups().load(caller, name).await?;
     for group in session.groups().active(name) {
         let streams = candidates(caller, group.streams().iter().map(ToString::to_string).collect());
         if has_permission(caller, permission, name, &streams).await? {
@@ -182,5 +183,5 @@ pub(super) async fn guest<C: Caller>(
     }
     let claims =
         streams.keys().copied().map(Claim::Stream).chain([Claim::Principal(caller.sight().of)]).collect();
-    Ok(Guest { caller: caller.clone(), host: kept(&session.address().to_string()), streams, claims })
+    Ok(Guest { caller: Some(caller.clone()), host: kept(&session.address().to_string()), streams, claims })
 }

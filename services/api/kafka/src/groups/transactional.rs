@@ -38,9 +38,9 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     let asked = Asked::of(session.caller(), &commit).await;
     // Producers before version 3, and those that are given only the group's name, do not say which member they commit for.
     let names_member = request.generation_id >= 0 || !request.member_id.is_empty();
-    let admitted = match asked.admit(session, names_member) {
+    let admitted = match asked.admit(session, names_member).await {
         // Its generation is right. Whoever gets its partitions next waits until the transaction has ended.
-        Err(ResponseError::RebalanceInProgress) => asked.admit(session, false),
+        Err(ResponseError::RebalanceInProgress) => asked.admit(session, false).await,
         admitted => admitted,
     };
     let added = match admitted {

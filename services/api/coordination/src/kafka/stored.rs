@@ -1,0 +1,93 @@
+//! The row in which a shard's log stores the membership of a Kafka group ID.
+//!
+//! The key is kind 6 ‖ tenant u32 ‖ group name ‖ 0. It names no stream, because a Kafka group reads any number of them. A row is replaced
+//! by compare-and-swap, so a former coordinator cannot overwrite the changes of its successor.
+
+use std::hash::{DefaultHasher, Hasher as _};
+
+use bytes::Bytes;
+use meridian_storage::KeptRow;
+use meridian_types::TenantId;
+use meridian_wire::{Message as _, v1};
+
+const KIND: u8 = 6;
+/// Maximum size of a row, which must fit into one frame and one message between nodes.
+pub const MAX_ROW_BYTES: usize = 3 << 20;
+
+/// The row's key. No other key has it as a prefix.
+pub fn key(tenant: TenantId, group: &str) -> Vec<u8> {
+    [&[KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[0]].concat()
+}
+
+/// Adds the version to the groups of one ID. `None` if they exceed [`MAX_ROW_BYTES`].
+pub fn versioned(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
+    let mut membership = v1::StoredKafkaMembership { version: 0, groups };
+    if membership.encoded_len() > MAX_ROW_BYTES {
+        return None;
+    }
+    if !membership.groups.is_empty() {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&membership.encode_to_vec());
+        membership.version = hasher.finish().max(1);
+    }
+    Some(membership)
+}
+
+/// Decodes a row. A missing, deleted or unreadable row has no members, so its clients rejoin.
+pub fn read(row: Option<&KeptRow>) -> v1::StoredKafkaMembership {
+    row.and_then(|row| v1::StoredKafkaMembership::decode(&row.value[..]).ok()).unwrap_or_default()
+}
+
+/// The row that replaces version `current`, or `None` if the writer expected another version. Repeating a write succeeds. A membership
+/// without groups encodes to an empty value, which deletes the row.
+pub fn replace(
+    key: Vec<u8>,
+    current: u64,
+    expected: u64,
+    new: &v1::StoredKafkaMembership,
+) -> Option<KeptRow> {
+    let row = || KeptRow { key: key.into(), value: Bytes::from(new.encode_to_vec()) };
+    (current == expected || current == new.version).then(row)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::census::Census;
+
+    fn groups(leader: &str) -> Vec<v1::StoredKafkaGroup> {
+        let classic = v1::StoredClassicGroup { leader: leader.to_owned(), ..Default::default() };
+        let protocol = Some(v1::stored_kafka_group::Protocol::Classic(classic));
+        vec![v1::StoredKafkaGroup { protocol, ..Default::default() }]
+    }
+
+    #[test]
+    fn key_format_is_stable() {
+        assert_eq!(key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 0]);
+    }
+
+    #[test]
+    fn stale_writer_cannot_replace_the_row() {
+        let [first, second] = ["a", "b"].map(|leader| versioned(groups(leader)).unwrap());
+        let write = |current, expected, new| replace(key(TenantId(1), "app"), current, expected, new);
+        let row = write(0, 0, &first).unwrap();
+        assert_eq!(read(Some(&row)), first);
+        assert_eq!(write(first.version, 0, &first), Some(row), "a retry succeeds");
+        assert_eq!(write(first.version, 0, &second), None);
+        assert!(write(first.version, first.version, &second).is_some());
+    }
+
+    #[test]
+    fn row_survives_compaction_until_the_last_member_leaves() {
+        let write = |groups| replace(key(TenantId(1), "app"), 0, 0, &versioned(groups).unwrap()).unwrap();
+        assert!(Census::default().stays(&write(groups("a"))));
+        let deleted = write(Vec::new());
+        assert!(!Census::default().stays(&deleted));
+        assert_eq!(read(Some(&deleted)), read(None));
+    }
+
+    #[test]
+    fn oversized_membership_is_not_stored() {
+        assert_eq!(versioned(groups(&"x".repeat(MAX_ROW_BYTES))), None);
+    }
+}

@@ -1,0 +1,186 @@
+//! Loads the groups under one Kafka group ID from the shard log, and saves their changes to it.
+//!
+//! A response that carries a new generation or assignment must wait for [`Membership::save`]. Memory is only a cache of the log: it is
+//! unloaded when another node coordinates the ID or has changed the stored row, and the next request loads it again.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::claims::Claims;
+use meridian_coordination::kafka::stored::{MAX_ROW_BYTES, versioned};
+use meridian_wire::{Reason, v1};
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use super::group::{Group, Shared};
+use super::{BYTES, GroupName};
+use crate::bus::Caller;
+use crate::refusals;
+
+/// A group without members is dropped from memory after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The groups under one ID.
+pub(crate) struct Membership<C: Caller> {
+    name: GroupName,
+    shared: Arc<Shared>,
+    /// Oldest first. There are several if unrelated teams use the ID: see [`Claims`].
+    groups: Mutex<Vec<Arc<Group<C>>>>,
+    /// The version of the stored row, once it is loaded. Locked during a write, so that concurrent changes share the next write.
+    version: OnceCell<tokio::sync::Mutex<u64>>,
+    /// The highest [`Shared::revision`] that is stored.
+    saved_revision: AtomicU64,
+    /// The client of the latest request. Changes without a request, such as a session timeout, are saved on its behalf.
+    last_caller: Mutex<C>,
+}
+
+impl<C: Caller> Membership<C> {
+    pub(super) fn new(name: GroupName, caller: C, taken: Arc<AtomicUsize>) -> Self {
+        Self {
+            name,
+            shared: Arc::new(Shared { taken, ..Shared::default() }),
+            groups: Mutex::default(),
+            version: OnceCell::new(),
+            saved_revision: AtomicU64::new(0),
+            last_caller: Mutex::new(caller),
+        }
+    }
+
+    /// Restores the stored groups, unless that is already done. The sessions of their members start again.
+    pub(super) async fn load(self: &Arc<Self>, caller: &C) -> Result<(), ResponseError> {
+        *self.last_caller.lock() = caller.clone();
+        let load = || async {
+            let request = v1::KafkaMembershipRequest::default();
+            let stored = caller.membership(self.name.name.as_str(), request).await;
+            let stored = stored.map_err(|error| refusals::of_group(&error))?;
+            for group in stored.groups {
+                self.add(&mut self.groups.lock()).restore(group);
+            }
+            Ok::<_, ResponseError>(tokio::sync::Mutex::new(stored.version))
+        };
+        self.version.get_or_try_init(load).await.map(drop)
+    }
+
+    /// Waits until all changes so far are stored. Stores nothing while the cluster's feature level is too low.
+    ///
+    /// # Errors
+    /// NOT_COORDINATOR if the log is unavailable or the groups were unloaded. The client then retries with its member ID.
+    pub async fn save(&self, caller: &C) -> Result<(), ResponseError> {
+        let revision = self.shared.revision.load(Ordering::SeqCst);
+        let is_saved = || self.saved_revision.load(Ordering::SeqCst) >= revision;
+        if !is_saved()
+            && let Some(version) = self.version.get()
+            && caller.enable_stored_membership().await
+        {
+            let mut version = version.lock().await;
+            if !is_saved() && !self.is_unloaded() {
+                *version = self.write(caller, *version).await?;
+            }
+        }
+        if self.is_unloaded() { Err(ResponseError::NotCoordinator) } else { Ok(()) }
+    }
+
+    /// Replaces the stored row, if it differs from the groups in memory. Returns its new version.
+    async fn write(&self, caller: &C, expected_version: u64) -> Result<u64, ResponseError> {
+        let revision = self.shared.revision.load(Ordering::SeqCst);
+        let groups = self.groups.lock().iter().filter_map(|group| group.to_stored()).collect();
+        // An outdated row must not stay, so an oversized membership deletes it.
+        let membership = versioned(groups).unwrap_or_else(|| {
+            if expected_version != 0 {
+                tracing::warn!(group = %self.name.name, limit_bytes = MAX_ROW_BYTES, "a Kafka consumer group is too large to store: its members will rejoin after a coordinator failover");
+            }
+            v1::StoredKafkaMembership::default()
+        });
+        let version = membership.version;
+        if version != expected_version {
+            let request = v1::KafkaMembershipRequest { replacement: Some(membership), expected_version };
+            match caller.membership(self.name.name.as_str(), request).await {
+                Ok(_) => {}
+                Err(error) if error.reason == Reason::VersionConflict => {
+                    self.shared.unloaded.cancel();
+                    return Err(ResponseError::NotCoordinator);
+                }
+                Err(error) => return Err(refusals::of_group(&error)),
+            }
+        }
+        self.saved_revision.store(revision, Ordering::SeqCst);
+        Ok(version)
+    }
+
+    /// Unloads the groups if another node coordinates them. Otherwise saves the changes that no request has saved.
+    pub(super) async fn maintain(&self) {
+        let caller = self.last_caller.lock().clone();
+        if self.name.has_moved(&caller) {
+            self.shared.unloaded.cancel();
+        } else if let Err(error) = self.save(&caller).await {
+            tracing::debug!(group = %self.name.name, %error, "failed to store the members of a Kafka consumer group");
+        }
+    }
+
+    pub(super) fn is_unloaded(&self) -> bool {
+        self.shared.unloaded.is_cancelled()
+    }
+
+    /// The groups in memory, including those without members.
+    pub(super) fn groups(&self) -> Vec<Arc<Group<C>>> {
+        if self.is_unloaded() { Vec::new() } else { self.groups.lock().clone() }
+    }
+
+    /// The group for a client with these claims. If they connect several groups, the members of the newer ones rejoin into the oldest.
+    ///
+    /// # Errors
+    /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
+    pub fn open(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
+        let mut groups = self.groups.lock();
+        let related: Vec<_> = groups.iter().filter(|group| group.has_any(claims)).cloned().collect();
+        related.iter().skip(1).for_each(|group| group.dissolve());
+        let found = related.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
+        let group = match found {
+            Some(group) => group,
+            None if self.shared.taken.load(Ordering::Relaxed) >= BYTES => {
+                return Err(ResponseError::GroupMaxSizeReached);
+            }
+            None => self.add(&mut groups),
+        };
+        group.reserve(claims);
+        Ok(group)
+    }
+
+    /// Adds an empty group and starts its timers.
+    fn add(self: &Arc<Self>, groups: &mut Vec<Arc<Group<C>>>) -> Arc<Group<C>> {
+        let group = Arc::new(Group::new(self.name.clone(), self.shared.clone()));
+        groups.push(group.clone());
+        self.shared.spawn(run_timers(Arc::downgrade(self), Arc::downgrade(&group)));
+        group
+    }
+
+    /// Drops a group from memory. Returns false if it is still in use.
+    fn remove_unused(&self, group: &Weak<Group<C>>) -> bool {
+        let mut groups = self.groups.lock();
+        let Some(group) = group.upgrade() else { return true };
+        // The list and this function hold two references. Any other holder may be about to join.
+        if Arc::strong_count(&group) > 2 || !group.is_unused() {
+            return false;
+        }
+        groups.retain(|other| !Arc::ptr_eq(other, &group));
+        true
+    }
+}
+
+/// Runs a group's timeouts until the group is unused.
+async fn run_timers<C: Caller>(membership: Weak<Membership<C>>, group: Weak<Group<C>>) {
+    loop {
+        let (sooner, next) = match group.upgrade() {
+            Some(group) => (group.sooner.clone(), group.pass()),
+            None => return,
+        };
+        let until = next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT);
+        let has_news = tokio::time::timeout_at(until.into(), sooner.notified()).await.is_ok();
+        let is_idle = next.is_none() && !has_news;
+        if is_idle && membership.upgrade().is_none_or(|membership| membership.remove_unused(&group)) {
+            return;
+        }
+    }
+}

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use meridian_wire::v1;
 use meridian_wire::v1::billing_service_client::BillingServiceClient;
+use meridian_wire::{Message, v1};
 use tonic::{Response, Status};
 
 use crate::calls::{all, one, whole};
@@ -294,5 +294,128 @@ impl Admin {
     pub async fn reconciliation(&self, month: &str) -> Result<v1::GetReconciliationResponse, SdkError> {
         let request = v1::GetReconciliationRequest { month: month.to_owned() };
         one!(self.billing, get_reconciliation, request)
+    }
+}
+
+/// A named object in the catalog that backups and `meridian export` include: a rate card, an organisation, a budget or a quota.
+#[allow(async_fn_in_trait, reason = "callers use concrete types, whose futures are Send")]
+pub trait Resource: Message + Default {
+    /// The name of the kind of resource, such as `rate card`.
+    const KIND: &'static str;
+
+    /// Identifies the resource among those of its kind, in words: `budget web of acme`.
+    fn describe(&self) -> String;
+
+    /// The tenant that the resource belongs to. `None` if it does not belong to exactly one tenant.
+    fn owning_tenant(&self) -> Option<&str> {
+        None
+    }
+
+    /// Lists all resources of this kind that the client can see.
+    ///
+    /// # Errors
+    /// [`SdkError`] if a request fails.
+    async fn list(admin: &Admin) -> Result<Vec<Self>, SdkError>;
+
+    /// Like [`list`](Self::list), but returns `None` if the node is too old to have this kind of resource.
+    ///
+    /// # Errors
+    /// [`SdkError`] if a request fails.
+    async fn list_if_supported(admin: &Admin) -> Result<Option<Vec<Self>>, SdkError> {
+        match Self::list(admin).await {
+            Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Creates the resource, which is expected not to exist.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    async fn create(&self, admin: &Admin) -> Result<(), SdkError>;
+}
+
+/// Invokes the given macro with one row for each [`Resource`]: its key in a backup's manifest, and its type in `v1`. A resource comes
+/// after those that it refers to.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! with_resources {
+    ($callback:ident) => {
+        $callback! {
+            rate_cards: RateCard,
+            organisations: Organisation,
+            budgets: Budget,
+            quotas: Quota,
+        }
+    };
+}
+
+impl Resource for v1::RateCard {
+    const KIND: &'static str = "rate card";
+
+    fn describe(&self) -> String {
+        format!("rate card {}", self.name)
+    }
+
+    async fn list(admin: &Admin) -> Result<Vec<Self>, SdkError> {
+        admin.list_rate_cards().await
+    }
+
+    async fn create(&self, admin: &Admin) -> Result<(), SdkError> {
+        admin.put_rate_card(&self.name, &self.text, false).await.map(drop)
+    }
+}
+
+impl Resource for v1::Organisation {
+    const KIND: &'static str = "organisation";
+
+    fn describe(&self) -> String {
+        format!("organisation {}", self.name)
+    }
+
+    async fn list(admin: &Admin) -> Result<Vec<Self>, SdkError> {
+        admin.list_organisations().await
+    }
+
+    async fn create(&self, admin: &Admin) -> Result<(), SdkError> {
+        admin.put_organisation(self.clone(), Some(0)).await.map(drop)
+    }
+}
+
+impl Resource for v1::Budget {
+    const KIND: &'static str = "budget";
+
+    fn describe(&self) -> String {
+        format!("budget {} of {}", self.name, self.organisation)
+    }
+
+    async fn list(admin: &Admin) -> Result<Vec<Self>, SdkError> {
+        let request = v1::ListBudgetsRequest { without_spend: true, ..Default::default() };
+        Ok(admin.list_budgets(request).await?.into_iter().filter_map(|row| row.budget).collect())
+    }
+
+    async fn create(&self, admin: &Admin) -> Result<(), SdkError> {
+        admin.put_budget(self.clone()).await.map(drop)
+    }
+}
+
+impl Resource for v1::Quota {
+    const KIND: &'static str = "quota";
+
+    fn describe(&self) -> String {
+        format!("the quota of {}{}", self.tenant, self.principal)
+    }
+
+    fn owning_tenant(&self) -> Option<&str> {
+        Some(self.tenant.as_str()).filter(|tenant| !tenant.is_empty())
+    }
+
+    async fn list(admin: &Admin) -> Result<Vec<Self>, SdkError> {
+        let rows = admin.list_quotas(v1::ListQuotasRequest::default()).await?.quotas;
+        Ok(rows.into_iter().filter_map(|row| row.quota).collect())
+    }
+
+    async fn create(&self, admin: &Admin) -> Result<(), SdkError> {
+        admin.put_quota(self.clone()).await.map(drop)
     }
 }

@@ -80,6 +80,7 @@ pub mod verify;
 pub use admin::{Admin, LaneExtent, RangeDigest};
 pub use api_key::{ApiKeyError, api_key_of_environment, read_api_key};
 pub use batches::StoredAt;
+pub use billing::Resource;
 pub use client::Client;
 pub use consumer::{ConsumeError, ConsumedEvent, Consumer, Gap, Item, Latest, Mark, StoredBatch, StoredItem};
 pub use digests::{Digested, LaneRange};

@@ -6,29 +6,98 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use meridian_sdk::{Admin, Client, ClientOptions, SdkError, v1};
+use meridian_sdk::{Admin, Client, ClientOptions, Resource, SdkError, v1};
 use meridian_types::TenantName;
 use meridian_types::settings::{MeteringWindow, Setting};
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
 
-/// What a backup knows of it.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Terms {
-    /// None: usage is not metered.
-    window_ms: Option<u64>,
-    #[serde(with = "encoded")]
-    rate_cards: Vec<v1::RateCard>,
-    #[serde(with = "encoded")]
-    organisations: Vec<v1::Organisation>,
-    #[serde(with = "encoded")]
-    budgets: Vec<v1::Budget>,
-    #[serde(with = "encoded")]
-    quotas: Vec<v1::Quota>,
-    /// The backup that has read them, if whoever made this one might not see them all; 0: none has.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    as_of: Option<u64>,
+/// Defines the types that have a field for each kind of [`Resource`], and the methods that handle every kind alike.
+macro_rules! define_terms {
+    ($($field:ident: $kind:ident,)*) => {
+        /// The billing resources and the metering window in a backup.
+        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+        pub(crate) struct Terms {
+            /// `None` if usage is not metered.
+            window_ms: Option<u64>,
+            $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
+            /// If this backup's key could not list all resources: the backup that last read them, or 0 if none has.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            as_of: Option<u64>,
+        }
+
+        /// The number of resources of each kind that a restore creates.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+        pub struct TermsBack {
+            $(#[doc = concat!("The number of `", stringify!($kind), "` resources.")] pub $field: usize,)*
+            /// Whether the restore starts metering, because the backed-up cluster was metered and this one is not.
+            pub begins_metering: bool,
+        }
+
+        impl TermsBack {
+            /// Each count with the name of its kind, such as `(2, "rate card")`.
+            pub fn counts(&self) -> Vec<(usize, &'static str)> {
+                vec![$((self.$field, v1::$kind::KIND),)*]
+            }
+        }
+
+        impl Terms {
+            /// Reads the resources that the client can see. Nodes of a release before billing have none.
+            async fn list(client: &Client, timeout: Duration) -> Result<Self, SdkError> {
+                let (admin, mut terms, mut has_billing) = (client.admin(), Self::default(), false);
+                $(if let Some(rows) = v1::$kind::list_if_supported(&admin).await? {
+                    (terms.$field, has_billing) = (rows, true);
+                })*
+                if has_billing {
+                    terms.window_ms = window_ms(client, timeout).await?;
+                }
+                Ok(terms)
+            }
+
+            /// Retains only the resources that belong to `tenant`.
+            pub fn of_tenant(mut self, tenant: &str) -> Self {
+                $(self.$field.retain(|row| row.owning_tenant() == Some(tenant));)*
+                Self { window_ms: self.window_ms.filter(|_| self.has_metered_quota()), as_of: None, ..self }
+            }
+
+            /// Removes the resources that also exist in `existing`.
+            fn without(mut self, existing: &Self) -> Self {
+                $(let names: BTreeSet<String> = existing.$field.iter().map(Resource::describe).collect();
+                self.$field.retain(|row| !names.contains(&row.describe()));)*
+                // A tenant's owner can see the tenant's quota, but not the usage stream.
+                let is_metered = existing.window_ms.is_some() || existing.has_metered_quota();
+                Self { window_ms: self.window_ms.filter(|_| !is_metered), ..self }
+            }
+
+            /// Counts the resources of each kind.
+            pub fn count(&self) -> TermsBack {
+                TermsBack { $($field: self.$field.len(),)* begins_metering: self.window_ms.is_some() }
+            }
+
+            /// Creates the resources, each after those that it refers to. Continues if the cluster rejects one, and returns the rejections.
+            pub async fn put(&self, admin: &Admin) -> Result<Vec<String>, BackupError> {
+                let mut rejections = Vec::new();
+                if let Some(window) = self.window_ms.map(Duration::from_millis) {
+                    rejections.extend(rejection("metering", admin.start_metering(window).await.map(drop))?);
+                }
+                $(for row in &self.$field {
+                    rejections.extend(rejection(&row.describe(), row.create(admin).await)?);
+                })*
+                Ok(rejections)
+            }
+        }
+    };
+}
+
+meridian_sdk::with_resources!(define_terms);
+
+/// Turns the cluster's rejection of a resource into a message, and passes other errors on.
+fn rejection(resource: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
+    match result {
+        Err(SdkError::Refused(reason)) => Ok(Some(format!("cannot restore {resource}: {reason}"))),
+        result => result.map(|()| None),
+    }
 }
 
 /// Rows as protobuf in base64, as the settings of streams are kept.
@@ -53,21 +122,6 @@ mod encoded {
     }
 }
 
-/// How many of each come back.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct TermsBack {
-    /// Rate cards.
-    pub rate_cards: usize,
-    /// Organisations.
-    pub organisations: usize,
-    /// Budgets.
-    pub budgets: usize,
-    /// Quotas.
-    pub quotas: usize,
-    /// Usage was metered and is not now: metering starts again.
-    pub begins_metering: bool,
-}
-
 /// How long windows are, as the row of system/usage says. None: this client sees no such stream. GetMetering would have a node read all
 /// usage, and fail where it cannot.
 async fn window_ms(client: &Client, patience: Duration) -> Result<Option<u64>, SdkError> {
@@ -85,25 +139,6 @@ async fn window_ms(client: &Client, patience: Duration) -> Result<Option<u64>, S
 }
 
 impl Terms {
-    /// Those that this client sees. A node of a release before them has none.
-    async fn seen(client: &Client, patience: Duration) -> Result<Self, SdkError> {
-        let admin = client.admin();
-        let quotas = match admin.list_quotas(v1::ListQuotasRequest::default()).await {
-            Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(Self::default()),
-            answer => answer?.quotas,
-        };
-        let budgets =
-            admin.list_budgets(v1::ListBudgetsRequest { without_spend: true, ..Default::default() }).await?;
-        Ok(Self {
-            window_ms: window_ms(client, patience).await?,
-            rate_cards: admin.list_rate_cards().await?,
-            organisations: admin.list_organisations().await?,
-            budgets: budgets.into_iter().filter_map(|row| row.budget).collect(),
-            quotas: quotas.into_iter().filter_map(|row| row.quota).collect(),
-            as_of: None,
-        })
-    }
-
     /// For the backup after the one of number `last`, which has `before`. None: there are none.
     pub async fn read(
         client: &Client,
@@ -111,7 +146,7 @@ impl Terms {
         last: u64,
         before: Option<Self>,
     ) -> Result<Option<Self>, BackupError> {
-        let seen = Self::seen(client, patience).await?;
+        let seen = Self::list(client, patience).await?;
         if seen == Self::default() && before.is_none() {
             return Ok(None);
         }
@@ -145,82 +180,13 @@ impl Terms {
         members.chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
     }
 
-    /// What is of one tenant alone: its quota.
-    pub fn of_tenant(mut self, tenant: &str) -> Self {
-        self.quotas.retain(|quota| quota.tenant == tenant);
-        let window_ms = self.window_ms.filter(|_| self.has_metered_quota());
-        Self { quotas: self.quotas, window_ms, ..Self::default() }
-    }
-
     fn has_metered_quota(&self) -> bool {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
 
     /// Those that the cluster does not have.
     pub async fn missing(self, client: &Client, patience: Duration) -> Result<Self, BackupError> {
-        Ok(self.less(&Self::seen(client, patience).await?))
-    }
-
-    fn less(mut self, there: &Self) -> Self {
-        fn less<T, K: Ord>(rows: &mut Vec<T>, there: &[T], key: impl Fn(&T) -> K) {
-            let there: BTreeSet<K> = there.iter().map(&key).collect();
-            rows.retain(|row| !there.contains(&key(row)));
-        }
-        less(&mut self.rate_cards, &there.rate_cards, |row| row.name.clone());
-        less(&mut self.organisations, &there.organisations, |row| row.name.clone());
-        less(&mut self.budgets, &there.budgets, |row| (row.organisation.clone(), row.name.clone()));
-        less(&mut self.quotas, &there.quotas, |row| (row.tenant.clone(), row.principal.clone()));
-        // Who owns one tenant sees its quota, and not the stream of usage.
-        self.window_ms = self.window_ms.filter(|_| there.window_ms.is_none() && !there.has_metered_quota());
-        self
-    }
-
-    /// How many they are.
-    pub fn count(&self) -> TermsBack {
-        TermsBack {
-            rate_cards: self.rate_cards.len(),
-            organisations: self.organisations.len(),
-            budgets: self.budgets.len(),
-            quotas: self.quotas.len(),
-            begins_metering: self.window_ms.is_some(),
-        }
-    }
-
-    /// Makes them, each after what it names. Gives those that the cluster refuses, and why: the others come back all the same.
-    pub async fn put(&self, admin: &Admin) -> Result<Vec<String>, BackupError> {
-        let mut refused = Vec::new();
-        let mut note = |what: String, answer: Result<(), SdkError>| match answer {
-            Err(SdkError::Refused(why)) => {
-                refused.push(format!("cannot restore {what}: {why}"));
-                Ok(())
-            }
-            answer => answer,
-        };
-        if let Some(window) = self.window_ms.map(Duration::from_millis) {
-            note("metering".to_owned(), admin.start_metering(window).await.map(drop))?;
-        }
-        for v1::RateCard { name, text, .. } in &self.rate_cards {
-            note(format!("rate card {name}"), admin.put_rate_card(name, text, false).await.map(drop))?;
-        }
-        for row in &self.organisations {
-            note(
-                format!("organisation {}", row.name),
-                admin.put_organisation(row.clone(), Some(0)).await.map(drop),
-            )?;
-        }
-        for row in &self.budgets {
-            note(
-                format!("budget {} of {}", row.name, row.organisation),
-                admin.put_budget(row.clone()).await.map(drop),
-            )?;
-        }
-        for row in &self.quotas {
-            note(
-                format!("the quota of {}{}", row.tenant, row.principal),
-                admin.put_quota(row.clone()).await.map(drop),
-            )?;
-        }
-        Ok(refused)
+        Ok(self.without(&Self::list(client, patience).await?))
     }
 }
 
@@ -256,8 +222,8 @@ mod tests {
     fn only_what_is_missing_comes_back() {
         let mut there = terms("2");
         there.quotas.remove(0);
-        assert_eq!(terms("1").less(&there).count(), TermsBack { quotas: 1, ..Default::default() });
-        assert_eq!(terms("1").less(&Terms::default()), terms("1"));
+        assert_eq!(terms("1").without(&there).count(), TermsBack { quotas: 1, ..Default::default() });
+        assert_eq!(terms("1").without(&Terms::default()), terms("1"));
         assert_eq!(terms("1").of_tenant("lab").count(), TermsBack { quotas: 1, ..Default::default() });
     }
 
@@ -266,9 +232,9 @@ mod tests {
         let mut shop = terms("1");
         shop.quotas[0].stored_bytes = Some(1);
         let shop = shop.of_tenant("shop");
-        assert!(shop.clone().less(&Terms::default()).count().begins_metering);
+        assert!(shop.clone().without(&Terms::default()).count().begins_metering);
         let seen = Terms { window_ms: None, ..shop.clone() };
-        assert_eq!(shop.less(&seen).count(), TermsBack::default());
+        assert_eq!(shop.without(&seen).count(), TermsBack::default());
     }
 
     #[test]

@@ -152,10 +152,8 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// `, 1 organisation, 2 quotas`: those of which there are any.
-fn terms(TermsBack { rate_cards, organisations, budgets, quotas, .. }: TermsBack) -> String {
-    let all =
-        [(rate_cards, "rate card"), (organisations, "organisation"), (budgets, "budget"), (quotas, "quota")];
-    let some = all.into_iter().filter(|(count, _)| *count > 0);
+fn terms(terms: TermsBack) -> String {
+    let some = terms.counts().into_iter().filter(|(count, _)| *count > 0);
     some.map(|(count, thing)| format!(", {}", human::counted(count as u64, thing))).collect()
 }
 

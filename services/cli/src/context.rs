@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::cluster_file::ClusterFile;
-use meridian_connect::contexts::{self, Context, ContextName};
-use meridian_connect::credentials::{CredentialFiles, Credentials};
-use meridian_connect::settings::{Options, context_in_use, variable, variables_before_context};
-use meridian_sdk::{Client, ClientOptions};
+use meridian_connect::contexts::change;
+use meridian_connect::options::Options;
+use meridian_sdk::settings::cluster_file::ClusterFile;
+use meridian_sdk::settings::contexts::{self, Context};
+use meridian_sdk::settings::credentials::Credentials;
+use meridian_sdk::settings::{context_in_use, variable, variables_before_context};
+use meridian_sdk::{Client, ClientOptions, ContextName, CredentialFiles};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use serde_json::{Value, json};
@@ -87,19 +89,19 @@ pub fn run(command: Command) -> Outcome {
     match command {
         Command::Add(args) => add(args),
         Command::Use(Named { name }) => {
-            contexts::change(&variable, |contexts| contexts.select(&name))?;
+            change(&variable, |contexts| contexts.select(&name))?;
             say_in_use(&name);
             Ok(Exit::Ok)
         }
         Command::List(List { json }) => list(json),
         Command::Show(args) => show(&args),
         Command::Rename(Rename { name, to }) => {
-            contexts::change(&variable, |contexts| contexts.rename(&name, to.clone()))?;
+            change(&variable, |contexts| contexts.rename(&name, to.clone()))?;
             eprintln!("renamed context {name} to {to}");
             Ok(Exit::Ok)
         }
         Command::Delete(Named { name }) => {
-            let was_in_use = contexts::change(&variable, |contexts| contexts.delete(&name))?;
+            let was_in_use = change(&variable, |contexts| contexts.delete(&name))?;
             eprintln!(
                 "deleted context {name}{}",
                 if was_in_use { "; there is no current context" } else { "" }
@@ -121,7 +123,7 @@ fn add(Add { name, replace, options }: Add) -> Outcome {
         options.context.as_ref().map(|name| contexts::load(&variable)?.get(name).cloned()).transpose()?;
     let context = of_options(options, like.unwrap_or_default())?;
     check(&context)?;
-    let current = contexts::change(&variable, |contexts| {
+    let current = change(&variable, |contexts| {
         contexts.add(name.clone(), context, replace)?;
         // Where that names one that is gone, it is none.
         Ok(contexts.current().ok().flatten().cloned())
@@ -146,7 +148,8 @@ fn of_options(options: Options, like: Context) -> Result<Context, Failure> {
              --cluster DIR/cluster.json",
         ));
     }
-    let files = Credentials::from(options.credentials).or(like.credentials.into()).files;
+    let files =
+        Credentials::from(CredentialFiles::from(options.credentials)).or(like.credentials.into()).files;
     let credentials = CredentialFiles {
         tls_ca: absolute(files.tls_ca)?,
         tls_cert: absolute(files.tls_cert)?,
@@ -187,12 +190,13 @@ fn check(context: &Context) -> Result<(), Failure> {
         return Err(Failure::input(format!("{url} is a plaintext URL, but certificates require https://")));
     }
     let patience = ClientOptions { retry_for: Duration::ZERO, ..ClientOptions::default() };
-    Credentials::from(context.credentials.clone()).apply(Client::connect(endpoints, patience)?).map(|_| ())
+    Credentials::from(context.credentials.clone()).apply(Client::connect(endpoints, patience)?)?;
+    Ok(())
 }
 
 fn list(json: bool) -> Outcome {
     let contexts = contexts::load(&variable)?;
-    let in_use = context_in_use(&variable, &contexts);
+    let in_use = context_in_use(&variable, &contexts).map_err(Failure::from);
     for (name, context) in contexts.iter() {
         let is_current = is(&in_use, name);
         if json {
@@ -234,7 +238,7 @@ fn note(in_use: &InUse, set: Option<&&str>) -> Option<String> {
 
 fn show(args: &Show) -> Outcome {
     let contexts = contexts::load(&variable)?;
-    let in_use = context_in_use(&variable, &contexts);
+    let in_use = context_in_use(&variable, &contexts).map_err(Failure::from);
     let (name, is_current) = match &args.name {
         Some(name) => (name.clone(), is(&in_use, name)),
         None => {

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use clap_complete::engine::CompletionCandidate;
 use meridian_access::{Permission, Role};
-use meridian_connect::contexts;
-use meridian_connect::settings::variable;
 use meridian_connect::target::Target;
 use meridian_sdk::Client;
+use meridian_sdk::settings::{contexts, variable};
 use meridian_sdk::v1::{
     GetTopologyResponse, GroupSummary, Invoice, ListBudgetsRequest, ListInvoicesRequest, ServiceAccount,
 };

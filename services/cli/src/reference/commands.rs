@@ -1,7 +1,7 @@
 //! The commands, as clap knows them.
 
 use clap::{Arg, Command};
-use meridian_connect::credentials::WHOM;
+use meridian_connect::options::WHOM;
 use meridian_terminal::exit;
 
 use super::{head, table};

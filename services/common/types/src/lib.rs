@@ -15,6 +15,7 @@ mod principal;
 pub mod settings;
 mod shard_of;
 pub mod stall_setting;
+mod suggestions;
 mod words;
 
 pub use clock::{Clock, ManualClock, SteadyClock, SystemClock, Timestamp};
@@ -28,4 +29,5 @@ pub use names::{NameError, RegionName, StreamName, TenantName};
 pub use partitioner::{murmur2, partition_for_key};
 pub use principal::Principal;
 pub use shard_of::{shard_of, shard_of_group};
+pub use suggestions::did_you_mean;
 pub use words::{NumbersError, counted, listed, there_are, writer_name};

@@ -6,12 +6,11 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use meridian_sdk::settings::cluster_file::ClusterFile;
 use meridian_sdk::v1;
 use meridian_terminal::exit::Failure;
 use meridian_terminal::near;
 use meridian_types::NodeId;
-
-use crate::cluster_file::ClusterFile;
 
 /// A node as people name it.
 #[derive(Clone, Debug, PartialEq, Eq)]

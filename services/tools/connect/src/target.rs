@@ -4,17 +4,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::Duration;
 
+use meridian_sdk::settings::cluster_file::RegionEntry;
+use meridian_sdk::settings::{Resolved, Whom, variable};
 use meridian_sdk::v1::GetTopologyResponse;
-use meridian_sdk::{Admin, Client, ClientOptions};
+use meridian_sdk::{Admin, Client, ClientOptions, ContextName, Settings, SettingsError};
 use meridian_terminal::exit::{Failure, advise_strangers};
 use meridian_terminal::human;
 use meridian_types::{NodeId, TenantName};
 
-use crate::cluster_file::RegionEntry;
-use crate::contexts::ContextName;
-use crate::credentials::{CredentialFiles, WHOM};
 use crate::names::{Names, NodeArg};
-use crate::settings::{Options, Settings, Whom, variable};
+use crate::options::{CredentialArgs, Options, WHOM};
 
 /// How often it is looked whether nodes are silent, and after how many such looks in a row that is told.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -47,7 +46,7 @@ pub struct Anywhere {
     #[arg(long, value_name = "CONTEXT", help_heading = WHOM)]
     context: Option<ContextName>,
     #[command(flatten)]
-    credentials: CredentialFiles,
+    credentials: CredentialArgs,
 }
 
 impl Anywhere {
@@ -158,7 +157,7 @@ impl Target {
             endpoint: endpoint.unwrap_or_default(),
             context: said("--context").and_then(|name| name.parse().ok()),
             tenant: said("--tenant").and_then(|name| TenantName::new(name).ok()),
-            credentials: CredentialFiles {
+            credentials: CredentialArgs {
                 tls_ca: file("--tls-ca"),
                 tls_cert: file("--tls-cert"),
                 tls_key: file("--tls-key"),
@@ -179,28 +178,14 @@ impl Target {
         Self { options: Options { cluster: Some(cluster.to_owned()), ..Options::default() } }
     }
 
-    fn settings(&self) -> Result<Settings, Failure> {
-        Settings::of(&self.options)
+    fn settings(&self) -> Result<Resolved, Failure> {
+        Ok(Settings::from(self.options.clone()).resolve()?)
     }
 
     /// The one region that events go to or come from.
     pub fn region(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.settings()?;
-        let endpoints = match (&settings.whom, &settings.region) {
-            (Whom::Nobody, _) => return Err(nobody()),
-            (Whom::Nodes(nodes), _) => nodes.clone(),
-            (Whom::Cluster(file), Some(name)) => file.region(name)?.endpoints(),
-            (Whom::Cluster(file), None) => match &file.regions[..] {
-                [only] => only.endpoints(),
-                _ => {
-                    let names = file.names();
-                    return Err(Failure::input(format!(
-                        "no region specified: add --region with one of: {names}"
-                    )));
-                }
-            },
-        };
-        client(&settings, endpoints, retry_for)
+        client(&settings, settings.endpoints()?, retry_for)
     }
 
     /// The region that the command line names.
@@ -274,7 +259,7 @@ impl Target {
     pub async fn all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
         let settings = self.settings()?;
         let file = match &settings.whom {
-            Whom::Nobody => return Err(nobody()),
+            Whom::Nobody => return Err(SettingsError::NoCluster.into()),
             Whom::Cluster(file) => file,
             Whom::Nodes(nodes) => {
                 let (admin, regions) = behind(client(&settings, nodes.clone(), retry_for)?).await?;
@@ -293,7 +278,7 @@ impl Target {
     pub async fn nodes(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
         let settings = self.settings()?;
         let file = match &settings.whom {
-            Whom::Nobody => return Err(nobody()),
+            Whom::Nobody => return Err(SettingsError::NoCluster.into()),
             Whom::Cluster(file) => file,
             Whom::Nodes(nodes) => {
                 let (admin, regions) = behind(client(&settings, nodes.clone(), retry_for)?).await?;
@@ -311,14 +296,6 @@ impl Target {
         };
         file.regions.iter().map(region).collect()
     }
-}
-
-fn nobody() -> Failure {
-    Failure::input(
-        "no cluster specified: add --cluster DIR/cluster.json (and --region NAME) or --endpoint \
-         https://HOST:PORT, set MERIDIAN_CLUSTER or MERIDIAN_ENDPOINT, or create a context with \
-         `meridian context add`",
-    )
 }
 
 /// The nodes of each region, as the one that a client talks to knows them; and the way to ask them.
@@ -341,13 +318,13 @@ async fn behind(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), F
     }
 }
 
-fn client(settings: &Settings, endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
     connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
 }
 
 /// A client that says on stderr why it waits, whenever its nodes have been silent for a while: scripts count on being served after a
 /// restart, and people are to hear at once of an address at which nobody listens.
-fn connect(settings: &Settings, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
+fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
         advise_strangers(format!(
             "context {name} was ignored, including its credentials and CA, because you specified the \
@@ -355,12 +332,8 @@ fn connect(settings: &Settings, endpoints: Vec<String>, options: ClientOptions) 
         ));
     }
     let retry_for = human::time(options.retry_for);
-    let options = ClientOptions { tenant: settings.tenant.clone().unwrap_or_default(), ..options };
-    let client = settings.credentials.apply(Client::connect(endpoints, options)?)?;
+    let client = settings.connect(endpoints, options)?;
     warn_of_plain_key(&client);
-    // Who shows nothing was granted nothing, and need not ask.
-    let is_own = settings.tenant.is_none() && settings.credentials.name_somebody();
-    let client = if is_own { client.in_own_tenant() } else { client };
     let asked = client.clone();
     tokio::spawn(async move {
         let (mut looks, mut said) = (0, String::new());

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::sync::OnceLock;
 
-use meridian_sdk::{ConsumeError, GroupError, PublishError, Reason, SdkError};
+use meridian_sdk::{ConsumeError, GroupError, PublishError, Reason, SdkError, SettingsError};
 use meridian_tls::TlsError;
 use nix::sys::signal::{SigHandler, Signal, raise, signal};
 
@@ -121,6 +121,37 @@ impl From<ConsumeError> for Failure {
 impl From<TlsError> for Failure {
     fn from(error: TlsError) -> Self {
         Self::input(error.to_string())
+    }
+}
+
+/// Words the errors in terms of command-line options instead of the fields of `Settings`.
+impl From<SettingsError> for Failure {
+    fn from(error: SettingsError) -> Self {
+        Self::input(match error {
+            SettingsError::Client(error) => return error.into(),
+            SettingsError::NoCluster => {
+                "no cluster specified: add --cluster DIR/cluster.json (and --region NAME) or --endpoint \
+                 https://HOST:PORT, set MERIDIAN_CLUSTER or MERIDIAN_ENDPOINT, or create a context with \
+                 `meridian context add`"
+                    .to_owned()
+            }
+            SettingsError::NoRegion(names) => {
+                format!("no region specified: add --region with one of: {names}")
+            }
+            SettingsError::RegionWithEndpoints => {
+                "--region requires a cluster.json, because an endpoint already determines the region; \
+                 add --cluster or remove --region"
+                    .to_owned()
+            }
+            SettingsError::PlaintextEndpoint(url) => format!(
+                "--tls-ca and --tls-cert require TLS, but {url} is a plaintext URL; use {}",
+                url.replacen("http://", "https://", 1)
+            ),
+            SettingsError::ConflictingVariables(..) => {
+                format!("{error}, or add --cluster, --endpoint or --context")
+            }
+            _ => error.to_string(),
+        })
     }
 }
 
@@ -283,5 +314,13 @@ mod tests {
         ] {
             assert!(TABLE.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
         }
+    }
+
+    #[test]
+    fn settings_errors_name_the_options() {
+        let message = |error: SettingsError| Failure::from(error).message;
+        assert!(message(SettingsError::PlaintextEndpoint("http://a:1".into())).ends_with("use https://a:1"));
+        assert!(message(SettingsError::RegionWithEndpoints).starts_with("--region"));
+        assert!(message(SettingsError::ConflictingVariables("A", "B")).ends_with("or --context"));
     }
 }

@@ -5,14 +5,12 @@ use std::time::Duration;
 use meridian_sdk::v1::Grant;
 use meridian_sdk::{Admin, ConsumeError, GroupError, PublishError, Reason, SdkError};
 
+pub use meridian_types::did_you_mean as among;
+
 use crate::exit::Failure;
 
-/// How alike two names are, from 0 to 1, for one to be taken for the other.
-const ALIKE: f64 = 0.65;
-/// The same for a word that means something by itself, to be taken for one that does not: one letter wrong in seven.
+/// The minimum similarity, from 0 to 1, at which a valid word counts as a typo of a keyword: about one wrong letter in seven.
 const SLIP: f64 = 0.8;
-/// So many are proposed.
-const MOST: usize = 3;
 /// A refusal waits no longer for a proposal.
 pub const ANSWER_WITHIN: Duration = Duration::from_millis(900);
 
@@ -59,22 +57,6 @@ impl MayBeRefusal for GroupError {
     }
 }
 
-/// ` (did you mean flights?)`, or nothing where none is like it.
-pub fn among<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> String {
-    let wanted = name.to_lowercase();
-    let likeness = |other: &str| {
-        let other = other.to_lowercase();
-        let begins =
-            wanted.len().min(other.len()) > 1 && (other.starts_with(&wanted) || wanted.starts_with(&other));
-        strsim::normalized_damerau_levenshtein(&wanted, &other).max(if begins { ALIKE } else { 0.0 })
-    };
-    let mut alike: Vec<(f64, &str)> = names.into_iter().map(|other| (likeness(other), other)).collect();
-    alike.retain(|(likeness, other)| *likeness >= ALIKE && *other != name);
-    alike.sort_by(|(one, a), (other, b)| other.total_cmp(one).then(a.cmp(b)));
-    let alike: Vec<&str> = alike.into_iter().take(MOST).map(|(_, other)| other).collect();
-    if alike.is_empty() { String::new() } else { format!(" (did you mean {}?)", alike.join(" or ")) }
-}
-
 /// Whether a word is probably another one that was mistyped.
 pub fn is_slip(word: &str, meant: &str) -> bool {
     word != meant && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), meant) >= SLIP
@@ -82,11 +64,7 @@ pub fn is_slip(word: &str, meant: &str) -> bool {
 
 /// A region that is not there.
 pub fn no_region(name: &str, regions: &[&str]) -> Failure {
-    Failure::input(format!(
-        "region {name:?} does not exist in this cluster{}; available regions: {}",
-        among(name, regions.iter().copied()),
-        regions.join(", ")
-    ))
+    meridian_sdk::settings::cluster_file::unknown_region(name, regions).into()
 }
 
 /// What was asked of a stream; see [`refused`].

@@ -1,7 +1,7 @@
 //! Files that only their user can read: keys, and what says where they are.
 
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
@@ -28,23 +28,6 @@ pub fn make_folder(path: &Path) -> Result<(), Failure> {
     made.map_err(|error| failed(folder, &error))
 }
 
-/// Reads a file that nobody else can read. None: it is not there.
-pub fn read(path: &Path) -> Result<Option<String>, Failure> {
-    let mut file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(|error| failed(path, &error))?,
-    };
-    if let Some(mode) = meridian_files::exposed_mode(&file, path).map_err(|error| failed(path, &error))? {
-        let path = path.display();
-        return Err(Failure::input(format!(
-            "{path}: other users can read this file (mode {mode:03o}); restrict it with chmod 600 {path}"
-        )));
-    }
-    let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes).map_err(|error| failed(path, &error))?;
-    meridian_files::text(&bytes).map(Some).map_err(|error| failed(path, &error))
-}
-
 fn failed(path: &Path, error: &io::Error) -> Failure {
     Failure::input(format!("{}: {error}", path.display()))
 }
@@ -57,21 +40,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_can_read_it_and_one_that_others_can_is_refused() {
+    fn only_the_owner_can_read_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/file");
-        assert!(matches!(read(&path), Ok(None)));
         replace(&path, "one").unwrap();
         replace(&path, "two").unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
-        assert_eq!(read(&path).unwrap().as_deref(), Some("two"));
+        assert_eq!(fs::read_to_string(&path).unwrap(), "two");
         assert!(create(&path).is_err(), "it is there");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        let Err(refused) = read(&path) else { panic!("others can read it") };
-        assert!(
-            refused.message.contains("(mode 644)") && refused.message.contains("chmod 600"),
-            "{refused:?}"
-        );
     }
 }

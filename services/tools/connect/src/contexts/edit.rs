@@ -1,8 +1,7 @@
 //! Changes the text of `contexts.toml`, and leaves as they are the comments, the order and the rest that its user has written.
 
+use meridian_sdk::settings::contexts::{CONTEXT_KEYS, Context, ContextName, Contexts};
 use toml_edit::{DocumentMut, Item, Table, TableLike, TomlError, Value};
-
-use super::{CONTEXT_KEYS, Context, ContextName, Contexts};
 
 const CURRENT: &str = "current";
 const CONTEXTS: &str = "contexts";
@@ -15,7 +14,7 @@ pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<St
     let mut file: DocumentMut = text.parse()?;
     if before.current != after.current {
         match &after.current {
-            Some(name) => set(file.as_table_mut(), CURRENT, Value::from(name.0.as_str())),
+            Some(name) => set(file.as_table_mut(), CURRENT, Value::from(name.as_str())),
             None => remove_current(&mut file),
         }
     }
@@ -24,13 +23,13 @@ pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<St
     for (name, context) in gone {
         let renamed = after.contexts.keys().filter(is_new).find(|new| after.contexts[*new] == *context);
         match renamed {
-            Some(new) => rename(&mut file, &name.0, &new.0),
-            None => remove(&mut file, &name.0),
+            Some(new) => rename(&mut file, name.as_str(), new.as_str()),
+            None => remove(&mut file, name.as_str()),
         }
     }
     for (name, context) in &after.contexts {
         if before.contexts.get(name) != Some(context) {
-            write(&mut file, &name.0, context)?;
+            write(&mut file, name.as_str(), context)?;
         }
     }
     Ok(file.to_string())

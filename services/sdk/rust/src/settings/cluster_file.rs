@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use meridian_terminal::exit::Failure;
-use meridian_terminal::near;
+use meridian_types::did_you_mean;
 use serde::Deserialize;
 
-use crate::credentials::CredentialFiles;
+use super::credentials::CredentialFiles;
+use super::error::SettingsError;
 
 /// A cluster, as seen by clients. What a client does not need is not read.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -40,15 +40,15 @@ pub struct NodeEntry {
 
 impl ClusterFile {
     /// Reads a file.
-    pub fn read(path: &Path) -> Result<Self, Failure> {
+    pub fn read(path: &Path) -> Result<Self, SettingsError> {
         let text = meridian_files::read_text(path).map_err(|error| {
-            Failure::input(format!(
+            SettingsError::Invalid(format!(
                 "cannot read {}: {error}; specify the cluster.json written by `meridian dev`",
                 path.display()
             ))
         })?;
         let file = Self::parse(&text).map_err(|error| {
-            Failure::input(format!("{} is not a valid cluster.json: {error}", path.display()))
+            SettingsError::Invalid(format!("{} is not a valid cluster.json: {error}", path.display()))
         })?;
         let credentials = file.credentials.within(path.parent().unwrap_or(Path::new("")));
         Ok(Self { credentials, ..file })
@@ -66,10 +66,10 @@ impl ClusterFile {
     }
 
     /// The region of that name.
-    pub fn region(&self, name: &str) -> Result<&RegionEntry, Failure> {
+    pub fn region(&self, name: &str) -> Result<&RegionEntry, SettingsError> {
         self.regions.iter().find(|region| region.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.regions.iter().map(|region| region.name.as_str()).collect();
-            near::no_region(name, &names)
+            unknown_region(name, &names)
         })
     }
 
@@ -77,6 +77,15 @@ impl ClusterFile {
     pub fn names(&self) -> String {
         self.regions.iter().map(|region| region.name.as_str()).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// The error for a region that is not one of `regions`.
+pub fn unknown_region(name: &str, regions: &[&str]) -> SettingsError {
+    SettingsError::Invalid(format!(
+        "region {name:?} does not exist in this cluster{}; available regions: {}",
+        did_you_mean(name, regions.iter().copied()),
+        regions.join(", ")
+    ))
 }
 
 impl RegionEntry {

@@ -1,13 +1,13 @@
-//! How a command comes in to a cluster: the CA that the cluster's certificates are of, a certificate of its own, an API key.
+//! A client's credentials: the cluster's CA certificate, a client certificate and an API key.
 
 use std::path::{Path, PathBuf};
 
-use meridian_sdk::{Client, TlsOptions, api_key_of_environment};
-use meridian_terminal::exit::Failure;
 use serde::{Deserialize, Serialize};
 
-/// What `--help` lists the options under that say whom a command talks to.
-pub const WHOM: &str = "Connection options";
+use super::error::SettingsError;
+use crate::api_key::api_key_of_environment;
+use crate::client::Client;
+use crate::tls::TlsOptions;
 
 const TLS_CA: &str = "MERIDIAN_TLS_CA";
 const TLS_CERT: &str = "MERIDIAN_TLS_CERT";
@@ -15,33 +15,29 @@ const TLS_KEY: &str = "MERIDIAN_TLS_KEY";
 const API_KEY: &str = "MERIDIAN_API_KEY";
 const API_KEY_FILE: &str = "MERIDIAN_API_KEY_FILE";
 
-/// The files, as options, contexts and a cluster.json name them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+/// The paths of the files with which a client verifies the nodes and authenticates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CredentialFiles {
     /// CA certificate for verifying the nodes. Default: the value of MERIDIAN_TLS_CA, or the system trust store.
-    #[arg(long, value_name = "FILE", help_heading = WHOM)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<PathBuf>,
     /// Client certificate for mutual TLS (mTLS). Default: the value of MERIDIAN_TLS_CERT.
-    #[arg(long, value_name = "FILE", help_heading = WHOM)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_cert: Option<PathBuf>,
     /// Private key of the client certificate, if it is in a separate file. Default: the value of MERIDIAN_TLS_KEY.
-    #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = WHOM)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<PathBuf>,
     /// File that contains your API key. Default: the key in MERIDIAN_API_KEY, or the file named by
     /// MERIDIAN_API_KEY_FILE.
-    #[arg(long, value_name = "FILE", help_heading = WHOM)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_key_file: Option<PathBuf>,
 }
 
 impl CredentialFiles {
-    /// The same files, where the paths are relative to a folder.
+    /// Resolves relative paths against `folder`.
     #[must_use]
-    pub fn within(self, folder: &Path) -> Self {
+    pub(super) fn within(self, folder: &Path) -> Self {
         let there = |path: Option<PathBuf>| path.map(|path| folder.join(path));
         Self {
             tls_ca: there(self.tls_ca),
@@ -51,7 +47,7 @@ impl CredentialFiles {
         }
     }
 
-    /// Whether any of them is of use over TLS alone.
+    /// Whether a CA or client certificate is set, which requires TLS.
     pub fn are_for_tls(&self) -> bool {
         self.tls_ca.is_some() || self.tls_cert.is_some()
     }
@@ -74,7 +70,7 @@ impl From<CredentialFiles> for Credentials {
 
 impl Credentials {
     /// Those that the environment names.
-    pub fn of_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {
+    pub fn of_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, SettingsError> {
         let file = |name| variable(name).map(PathBuf::from);
         let files = CredentialFiles {
             tls_ca: file(TLS_CA),
@@ -83,7 +79,7 @@ impl Credentials {
             api_key_file: file(API_KEY_FILE),
         };
         if files.tls_cert.is_none() && files.tls_key.is_some() {
-            return Err(Failure::input(format!(
+            return Err(SettingsError::Invalid(format!(
                 "{TLS_KEY} requires {TLS_CERT}: set both environment variables, or neither"
             )));
         }
@@ -105,8 +101,8 @@ impl Credentials {
     }
 
     /// Has a client use them.
-    pub fn apply(&self, client: Client) -> Result<Client, Failure> {
-        let bad = |error: &dyn std::fmt::Display| Failure::input(error.to_string());
+    pub fn apply(&self, client: Client) -> Result<Client, SettingsError> {
+        let bad = |error: &dyn std::fmt::Display| SettingsError::Invalid(error.to_string());
         let CredentialFiles { tls_ca, tls_cert, tls_key, api_key_file } = &self.files;
         let mut tls = TlsOptions::default();
         if let Some(ca) = tls_ca {
@@ -161,7 +157,7 @@ mod tests {
         assert_eq!(of(&[(TLS_CA, "ca.crt")]).unwrap(), ca("ca.crt").into());
         assert_eq!(of(&[(API_KEY_FILE, "k")]).unwrap().files.api_key_file, Some("k".into()));
         assert!(of(&[(API_KEY, "mk_…")]).unwrap().name_somebody());
-        assert!(of(&[(TLS_KEY, "k")]).unwrap_err().message.contains(TLS_CERT));
+        assert!(of(&[(TLS_KEY, "k")]).unwrap_err().to_string().contains(TLS_CERT));
     }
 
     #[test]

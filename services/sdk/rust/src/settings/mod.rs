@@ -1,46 +1,82 @@
-//! Whom a command talks to, and how it comes in there: what options say goes before the environment, and that before the context in use.
+//! Resolves a client's endpoints and credentials from [`Settings`], the environment, contexts and cluster files.
 //!
-//! What a context or a `cluster.json` says of keys is for its own cluster alone: it is never shown to one that was named elsewhere.
+//! Credentials from a context or a `cluster.json` are sent only to that cluster. The items that the crate root does not re-export exist
+//! for the `meridian` command, and are not a stable API.
+
+pub mod cluster_file;
+pub mod contexts;
+pub mod credentials;
+pub mod error;
 
 use std::path::PathBuf;
 
-use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
 
-use crate::cluster_file::ClusterFile;
-use crate::contexts::{self, Context, ContextName, Contexts};
-use crate::credentials::{CredentialFiles, Credentials, WHOM};
+use self::cluster_file::ClusterFile;
+use self::contexts::{Context, ContextName, Contexts};
+use self::credentials::{CredentialFiles, Credentials};
+use self::error::SettingsError;
+use crate::client::Client;
+use crate::options::ClientOptions;
 
 /// Stand in for the options of these names.
 const CLUSTER: &str = "MERIDIAN_CLUSTER";
 const ENDPOINT: &str = "MERIDIAN_ENDPOINT";
 const CONTEXT: &str = "MERIDIAN_CONTEXT";
 
-/// What a command line says.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct Options {
-    /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.
-    #[arg(long, value_name = "FILE", conflicts_with = "endpoint", help_heading = WHOM)]
+/// The cluster to connect to and the credentials to use.
+///
+/// As in the `meridian` command, unset fields are filled from the `MERIDIAN_*` environment variables, a context or a `cluster.json`.
+/// Fields set here take precedence over the environment, which takes precedence over the current context. Credentials from a context or
+/// a `cluster.json` are sent only to that cluster.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use meridian_sdk::{ClientOptions, Settings};
+///
+/// let settings = Settings { context: Some("prod".parse()?), ..Settings::default() };
+/// let client = settings.connect(ClientOptions::default())?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The path of a `cluster.json`, as written by `meridian dev`. Default: `MERIDIAN_CLUSTER`.
     pub cluster: Option<PathBuf>,
-    /// Region to connect to.
-    #[arg(long, value_name = "REGION", conflicts_with = "endpoint", help_heading = WHOM)]
+    /// The region of the `cluster.json` to connect to. Required if the file lists several.
     pub region: Option<String>,
-    /// Node to connect to: https://HOST:PORT or http://HOST:PORT. To list several nodes of one region, separate them
-    /// with commas or repeat the option. The region's other nodes are discovered automatically. Default: the value of
-    /// MERIDIAN_ENDPOINT.
-    #[arg(long, value_name = "URL", value_delimiter = ',', help_heading = WHOM)]
-    pub endpoint: Vec<String>,
-    /// Context (saved connection settings) to use for the options that you omit. Default: the value of
-    /// MERIDIAN_CONTEXT, or the current context (see `meridian context`).
-    #[arg(long, value_name = "CONTEXT", help_heading = WHOM)]
+    /// Nodes of one region, as `https://HOST:PORT` or `http://HOST:PORT`. Default: `MERIDIAN_ENDPOINT`.
+    pub endpoints: Vec<String>,
+    /// A context created with `meridian context add`. Default: `MERIDIAN_CONTEXT`, or the current context.
     pub context: Option<ContextName>,
-    /// Tenant to operate in. Defaults to the first that applies: the context's tenant, the tenant in which you have a
-    /// grant, or `default`.
-    #[arg(long, value_name = "NAME", help_heading = WHOM)]
+    /// The tenant that owns the streams. Default: the context's tenant, the tenant in which the principal has grants, or `default`.
     pub tenant: Option<TenantName>,
-    /// How to come in.
-    #[command(flatten)]
+    /// The CA certificate, client certificate and API key.
     pub credentials: CredentialFiles,
+}
+
+impl Settings {
+    /// Creates a client, like [`Client::connect`]. If `tenant` is unset, an `options.tenant` other than `default` takes its place.
+    ///
+    /// # Errors
+    /// No cluster or region is specified, the settings contradict each other, or a file cannot be read.
+    pub fn connect(&self, options: ClientOptions) -> Result<Client, SettingsError> {
+        if self.cluster.is_some() && !self.endpoints.is_empty() {
+            let message = "`cluster` and `endpoints` are both set; set only one of them";
+            return Err(SettingsError::Invalid(message.to_owned()));
+        }
+        let mut resolved = self.resolve()?;
+        if self.tenant.is_none() && options.tenant != TenantName::default() {
+            resolved.tenant = Some(options.tenant.clone());
+        }
+        resolved.connect(resolved.endpoints()?, options)
+    }
+
+    /// Reads the environment, the contexts and the cluster file.
+    #[doc(hidden)]
+    pub fn resolve(&self) -> Result<Resolved, SettingsError> {
+        Resolved::new(self, &variable, &|| contexts::load(&variable))
+    }
 }
 
 /// Whom a command is to talk to.
@@ -54,9 +90,9 @@ pub enum Whom {
     Nobody,
 }
 
-/// All that was said, put together.
+/// The result of merging [`Settings`], the environment, the context and the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct Resolved {
     /// Whom to talk to.
     pub whom: Whom,
     /// Which region of a cluster.
@@ -76,21 +112,38 @@ enum Named {
     Nobody,
 }
 
-impl Settings {
-    /// Reads whatever else there is to read.
-    pub fn of(options: &Options) -> Result<Self, Failure> {
-        Self::new(options, &variable, &|| contexts::load(&variable))
+impl Resolved {
+    /// The endpoints of the one selected region.
+    pub fn endpoints(&self) -> Result<Vec<String>, SettingsError> {
+        match (&self.whom, &self.region) {
+            (Whom::Nobody, _) => Err(SettingsError::NoCluster),
+            (Whom::Nodes(nodes), _) => Ok(nodes.clone()),
+            (Whom::Cluster(file), Some(name)) => Ok(file.region(name)?.endpoints()),
+            (Whom::Cluster(file), None) => match &file.regions[..] {
+                [only] => Ok(only.endpoints()),
+                _ => Err(SettingsError::NoRegion(file.names())),
+            },
+        }
+    }
+
+    /// Creates a client for `endpoints`, with the resolved tenant and credentials.
+    pub fn connect(&self, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, SettingsError> {
+        let options = ClientOptions { tenant: self.tenant.clone().unwrap_or_default(), ..options };
+        let client = self.credentials.apply(Client::connect(endpoints, options)?)?;
+        // An anonymous client has no grants, so it has no tenant of its own to look up.
+        let uses_own_tenant = self.tenant.is_none() && self.credentials.name_somebody();
+        Ok(if uses_own_tenant { client.in_own_tenant() } else { client })
     }
 
     fn new(
-        options: &Options,
+        options: &Settings,
         variable: &dyn Fn(&str) -> Option<String>,
-        contexts: &dyn Fn() -> Result<Contexts, Failure>,
-    ) -> Result<Self, Failure> {
+        contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
+    ) -> Result<Self, SettingsError> {
         let context = options.context.as_ref().map(|name| contexts()?.get(name).cloned()).transpose()?;
-        let by_option = match (&options.cluster, &options.endpoint[..], &context) {
+        let by_option = match (&options.cluster, &options.endpoints[..], &context) {
             (Some(file), _, _) => Some(Named::Cluster(file.clone())),
-            (None, [_, ..], _) => Some(Named::Nodes(options.endpoint.clone())),
+            (None, [_, ..], _) => Some(Named::Nodes(options.endpoints.clone())),
             (None, [], Some(context)) => Some(named_by(context)),
             (None, [], None) => None,
         };
@@ -129,22 +182,14 @@ impl Settings {
         Ok(settings)
     }
 
-    /// What was asked for and would be left undone.
-    fn check(&self, options: &Options) -> Result<(), Failure> {
+    /// Rejects settings that would have no effect.
+    fn check(&self, options: &Settings) -> Result<(), SettingsError> {
         match &self.whom {
             Whom::Nodes(nodes) if options.credentials.are_for_tls() => {
-                match nodes.iter().find(|url| url.starts_with("http://")) {
-                    None => Ok(()),
-                    Some(url) => Err(Failure::input(format!(
-                        "--tls-ca and --tls-cert require TLS, but {url} is a plaintext URL; use {}",
-                        url.replacen("http://", "https://", 1)
-                    ))),
-                }
+                let plaintext = nodes.iter().find(|url| url.starts_with("http://"));
+                plaintext.map_or(Ok(()), |url| Err(SettingsError::PlaintextEndpoint(url.clone())))
             }
-            Whom::Nodes(_) if self.region.is_some() => Err(Failure::input(
-                "--region requires a cluster.json, because an endpoint already determines the region; \
-                 add --cluster or remove --region",
-            )),
+            Whom::Nodes(_) if self.region.is_some() => Err(SettingsError::RegionWithEndpoints),
             Whom::Cluster(file) => match &self.region {
                 Some(name) => file.region(name).map(|_| ()),
                 None => Ok(()),
@@ -167,15 +212,12 @@ pub fn variables_before_context() -> Vec<&'static str> {
 /// The variable that names a cluster, with what it says.
 fn set_variable(
     variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Option<(&'static str, String)>, Failure> {
+) -> Result<Option<(&'static str, String)>, SettingsError> {
     let set = [CLUSTER, ENDPOINT, CONTEXT].into_iter().filter_map(|name| Some((name, variable(name)?)));
     match &set.collect::<Vec<_>>()[..] {
         [] => Ok(None),
         [one] => Ok(Some(one.clone())),
-        [(one, _), (other, _), ..] => Err(Failure::input(format!(
-            "the environment variables {one} and {other} are both set: unset one of them, \
-                 or add --cluster, --endpoint or --context"
-        ))),
+        [(one, _), (other, _), ..] => Err(SettingsError::ConflictingVariables(one, other)),
     }
 }
 
@@ -184,13 +226,13 @@ fn set_variable(
 pub fn context_in_use(
     variable: &dyn Fn(&str) -> Option<String>,
     contexts: &Contexts,
-) -> Result<Option<ContextName>, Failure> {
+) -> Result<Option<ContextName>, SettingsError> {
     match set_variable(variable)? {
         None => Ok(contexts.current()?.cloned()),
         Some((CONTEXT, name)) => {
-            let of_variable = |why| Failure::input(format!("{CONTEXT}: {why}"));
+            let of_variable = |why| SettingsError::Invalid(format!("{CONTEXT}: {why}"));
             let name: ContextName = name.parse().map_err(of_variable)?;
-            contexts.get(&name).map_err(|failure| of_variable(failure.message))?;
+            contexts.get(&name).map_err(|failure| of_variable(failure.to_string()))?;
             Ok(Some(name))
         }
         Some(_) => Ok(None),
@@ -200,8 +242,8 @@ pub fn context_in_use(
 /// What the environment names, or else the context in use.
 fn found(
     variable: &dyn Fn(&str) -> Option<String>,
-    contexts: &dyn Fn() -> Result<Contexts, Failure>,
-) -> Result<(Named, Option<Context>), Failure> {
+    contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
+) -> Result<(Named, Option<Context>), SettingsError> {
     match set_variable(variable)? {
         Some((CLUSTER, file)) => Ok((Named::Cluster(file.into()), None)),
         Some((ENDPOINT, urls)) => {
@@ -219,7 +261,7 @@ fn found(
 /// The context that would be meant if nothing else named a cluster, if it says how to come in. No fault of its file matters here.
 fn unused(
     variable: &dyn Fn(&str) -> Option<String>,
-    contexts: &dyn Fn() -> Result<Contexts, Failure>,
+    contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Option<ContextName> {
     let contexts = contexts().ok()?;
     let name = match variable(CONTEXT) {
@@ -259,36 +301,36 @@ mod tests {
         contexts
     }
 
-    fn settings(options: &Options, set: &[(&str, &str)]) -> Result<Settings, String> {
+    fn settings(options: &Settings, set: &[(&str, &str)]) -> Result<Resolved, String> {
         let variable =
             |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-        Settings::new(options, &variable, &|| Ok(contexts())).map_err(|failure| failure.message)
+        Resolved::new(options, &variable, &|| Ok(contexts())).map_err(|failure| failure.to_string())
     }
 
     fn nodes(urls: &[&str]) -> Whom {
         Whom::Nodes(urls.iter().map(|url| (*url).to_owned()).collect())
     }
 
-    fn at(endpoint: &str) -> Options {
-        Options { endpoint: vec![endpoint.to_owned()], ..Options::default() }
+    fn at(endpoint: &str) -> Settings {
+        Settings { endpoints: vec![endpoint.to_owned()], ..Settings::default() }
     }
 
     #[test]
     fn options_go_before_the_environment_and_that_before_the_context_in_use() {
-        let asked = Options { context: Some("other".parse().unwrap()), ..Options::default() };
-        let one = settings(&Options::default(), &NOTHING).unwrap();
+        let asked = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
+        let one = settings(&Settings::default(), &NOTHING).unwrap();
         assert_eq!((one.whom, one.tenant), (nodes(&["https://one:1"]), TenantName::new("one").ok()));
         let set = [(ENDPOINT, "a:1, b:1")];
-        assert_eq!(settings(&Options::default(), &set).unwrap().whom, nodes(&["a:1", "b:1"]));
+        assert_eq!(settings(&Settings::default(), &set).unwrap().whom, nodes(&["a:1", "b:1"]));
         assert_eq!(settings(&asked, &set).unwrap().whom, nodes(&["https://other:1"]));
         assert_eq!(settings(&at("c:1"), &set).unwrap().whom, nodes(&["c:1"]));
-        let other = settings(&Options::default(), &[(CONTEXT, "other")]).unwrap();
+        let other = settings(&Settings::default(), &[(CONTEXT, "other")]).unwrap();
         assert_eq!(other.whom, nodes(&["https://other:1"]));
-        let both = settings(&Options::default(), &[(CONTEXT, "other"), (ENDPOINT, "a:1")]).unwrap_err();
+        let both = settings(&Settings::default(), &[(CONTEXT, "other"), (ENDPOINT, "a:1")]).unwrap_err();
         assert!(both.contains("both set"), "{both}");
         assert_eq!(settings(&at("c:1"), &[(CLUSTER, "x"), (ENDPOINT, "y")]).unwrap().whom, nodes(&["c:1"]));
         assert!(
-            settings(&Options::default(), &[(CONTEXT, "none")])
+            settings(&Settings::default(), &[(CONTEXT, "none")])
                 .unwrap_err()
                 .contains("available contexts: one, other")
         );
@@ -296,21 +338,21 @@ mod tests {
 
     #[test]
     fn a_key_is_shown_to_its_own_cluster_alone() {
-        let shown = |options: &Options, set: &[(&str, &str)]| settings(options, set).unwrap().credentials;
+        let shown = |options: &Settings, set: &[(&str, &str)]| settings(options, set).unwrap().credentials;
         let of = |file: &str| Credentials::from(key(file));
-        assert_eq!(shown(&Options::default(), &NOTHING), of("one"));
+        assert_eq!(shown(&Settings::default(), &NOTHING), of("one"));
         assert_eq!(
             shown(&at("c:1"), &NOTHING),
             Credentials::default(),
             "not to a node that was named elsewhere"
         );
-        assert_eq!(shown(&Options::default(), &[(ENDPOINT, "a:1")]), Credentials::default());
+        assert_eq!(shown(&Settings::default(), &[(ENDPOINT, "a:1")]), Credentials::default());
         let mut asked = at("c:1");
         asked.context = Some("other".parse().unwrap());
         assert_eq!(shown(&asked, &NOTHING), of("other"), "unless that is asked for");
 
         let own = [("MERIDIAN_API_KEY_FILE", "own")];
-        assert_eq!(shown(&Options::default(), &own), of("own"));
+        assert_eq!(shown(&Settings::default(), &own), of("own"));
         assert_eq!(
             shown(&asked, &own),
             of("other"),
@@ -322,16 +364,16 @@ mod tests {
 
     #[test]
     fn what_was_left_out_is_known_where_nobody_is_named() {
-        let left_out = |options: &Options, set: &[(&str, &str)]| {
+        let left_out = |options: &Settings, set: &[(&str, &str)]| {
             settings(options, set).unwrap().left_out.map(|name| name.to_string())
         };
         let one = Some("one".to_owned());
         assert_eq!(left_out(&at("c:1"), &NOTHING), one);
-        assert_eq!(left_out(&Options::default(), &[(ENDPOINT, "a:1")]), one);
+        assert_eq!(left_out(&Settings::default(), &[(ENDPOINT, "a:1")]), one);
         assert_eq!(left_out(&at("c:1"), &[(CONTEXT, "other")]).as_deref(), Some("other"));
-        assert_eq!(left_out(&Options::default(), &NOTHING), None);
+        assert_eq!(left_out(&Settings::default(), &NOTHING), None);
         assert_eq!(left_out(&at("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
-        let with_context = Options { context: Some("other".parse().unwrap()), ..at("c:1") };
+        let with_context = Settings { context: Some("other".parse().unwrap()), ..at("c:1") };
         assert_eq!(left_out(&with_context, &NOTHING), None);
     }
 
@@ -341,7 +383,7 @@ mod tests {
         let in_use = |set: &[(&str, &str)]| {
             let variable =
                 |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-            let name = context_in_use(&variable, &contexts).map_err(|failure| failure.message)?;
+            let name = context_in_use(&variable, &contexts).map_err(|failure| failure.to_string())?;
             Ok::<_, String>(name.map(|name| name.to_string()))
         };
         assert_eq!(in_use(&[]), Ok(Some("one".to_owned())));
@@ -362,21 +404,40 @@ mod tests {
         std::fs::write(&file, text).unwrap();
         let own = [("MERIDIAN_API_KEY_FILE", "own")];
         let theirs = Credentials::from(key("owner.key").within(folder.path()));
-        let named = Options { cluster: Some(file.clone()), ..Options::default() };
+        let named = Settings { cluster: Some(file.clone()), ..Settings::default() };
         assert_eq!(settings(&named, &own).unwrap().credentials, theirs, "the option alone is enough");
         let set = [(CLUSTER, file.to_str().unwrap()), own[0]];
-        assert_eq!(settings(&Options::default(), &set).unwrap().credentials, key("own").into());
-        assert_eq!(settings(&Options::default(), &set[..1]).unwrap().credentials, theirs);
-        let wrong = settings(&Options { region: Some("mars".into()), ..named }, &NOTHING).unwrap_err();
+        assert_eq!(settings(&Settings::default(), &set).unwrap().credentials, key("own").into());
+        assert_eq!(settings(&Settings::default(), &set[..1]).unwrap().credentials, theirs);
+        let wrong = settings(&Settings { region: Some("mars".into()), ..named }, &NOTHING).unwrap_err();
         assert!(wrong.contains("available regions: us"), "{wrong}");
+    }
+
+    #[tokio::test]
+    async fn connects_to_one_region_of_a_cluster_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.json");
+        let text = r#"{"regions":[{"name":"us","nodes":[{"endpoint":"http://127.0.0.1:1"}]},
+            {"name":"eu","nodes":[{"endpoint":"http://127.0.0.1:2"}]}]}"#;
+        std::fs::write(&file, text).unwrap();
+        let cluster = Settings { cluster: Some(file), ..Settings::default() };
+        let no_region = settings(&cluster, &NOTHING).unwrap().endpoints();
+        assert_eq!(no_region, Err(SettingsError::NoRegion("us, eu".to_owned())));
+
+        let eu = settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NOTHING).unwrap();
+        let client = eu.connect(eu.endpoints().unwrap(), ClientOptions::default()).unwrap();
+        assert!(client.endpoints().contains("127.0.0.1:2"), "{}", client.endpoints());
+
+        let both = Settings { endpoints: vec!["http://127.0.0.1:1".into()], ..cluster };
+        assert!(matches!(both.connect(ClientOptions::default()), Err(SettingsError::Invalid(_))));
     }
 
     #[test]
     fn what_would_be_left_undone_is_refused() {
         let mut plain = at("http://a:1");
         plain.credentials.tls_ca = Some("ca.pem".into());
-        assert!(settings(&plain, &NOTHING).unwrap_err().contains("use https://a:1"));
-        let region = Options { region: Some("us".into()), ..Options::default() };
-        assert!(settings(&region, &[(ENDPOINT, "a:1")]).unwrap_err().contains("--region"));
+        assert!(settings(&plain, &NOTHING).unwrap_err().contains("http://a:1 is a plaintext URL"));
+        let region = Settings { region: Some("us".into()), ..Settings::default() };
+        assert!(settings(&region, &[(ENDPOINT, "a:1")]).unwrap_err().contains("requires a cluster.json"));
     }
 }

@@ -1,0 +1,323 @@
+//! Reads `contexts.toml`, which stores a user's named connection settings and the name of the current context.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use meridian_types::{TenantName, did_you_mean};
+use serde::{Deserialize, Serialize};
+
+use super::credentials::CredentialFiles;
+use super::error::SettingsError;
+
+/// The top-level keys of the file.
+const KEYS: [&str; 2] = ["contexts", "current"];
+/// The keys of a context.
+pub const CONTEXT_KEYS: [&str; 8] =
+    ["cluster", "endpoints", "region", "tenant", "tls_ca", "tls_cert", "tls_key", "api_key_file"];
+
+/// The name of a context, as given to `meridian context add`. Create one with [`str::parse`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ContextName(String);
+
+impl ContextName {
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for ContextName {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_good = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
+        if text.is_empty() || text.starts_with('-') || !text.chars().all(is_good) {
+            return Err(format!(
+                "invalid context name {text:?}: use letters, digits and - _ . @, and do not start with -"
+            ));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl TryFrom<String> for ContextName {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<ContextName> for String {
+    fn from(name: ContextName) -> Self {
+        name.0
+    }
+}
+
+impl std::fmt::Display for ContextName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// A cluster, and how to come in there. Paths are absolute.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Context {
+    /// Its cluster.json; or else
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<PathBuf>,
+    /// nodes of one region.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub endpoints: Vec<String>,
+    /// One of the regions of `cluster`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// Whose streams are meant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<TenantName>,
+    /// How to come in.
+    #[serde(flatten)]
+    pub credentials: CredentialFiles,
+}
+
+/// The whole file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Contexts {
+    /// The one in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current: Option<ContextName>,
+    /// All contexts, by name.
+    pub contexts: BTreeMap<ContextName, Context>,
+}
+
+impl Contexts {
+    /// The one that was chosen.
+    pub fn current(&self) -> Result<Option<&ContextName>, SettingsError> {
+        let Some(name) = &self.current else { return Ok(None) };
+        self.get(name).map_err(|error| {
+            SettingsError::Invalid(format!(
+                "{error}. Select another current context with `meridian context use`"
+            ))
+        })?;
+        Ok(Some(name))
+    }
+
+    /// All of them, by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&ContextName, &Context)> {
+        self.contexts.iter()
+    }
+
+    /// The one of that name.
+    pub fn get(&self, name: &ContextName) -> Result<&Context, SettingsError> {
+        self.contexts.get(name).ok_or_else(|| self.unknown(name))
+    }
+
+    fn unknown(&self, name: &ContextName) -> SettingsError {
+        let known: Vec<&str> = self.contexts.keys().map(|name| name.0.as_str()).collect();
+        let like = did_you_mean(&name.0, known.iter().copied());
+        let there = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        SettingsError::Invalid(format!(
+            "context {name} does not exist{like}; available contexts: {there} (create one with `meridian \
+             context add`)"
+        ))
+    }
+
+    /// Takes up a context. The first one is in use at once. The same again changes nothing; another of that name only takes its
+    /// place where that is asked for.
+    pub fn add(
+        &mut self,
+        name: ContextName,
+        context: Context,
+        may_replace: bool,
+    ) -> Result<(), SettingsError> {
+        if !may_replace && self.contexts.get(&name).is_some_and(|known| *known != context) {
+            return Err(SettingsError::Invalid(format!(
+                "context {name} already exists with different settings; choose another name, or add --replace"
+            )));
+        }
+        if self.contexts.is_empty() {
+            self.current = Some(name.clone());
+        }
+        self.contexts.insert(name, context);
+        Ok(())
+    }
+
+    /// Has commands mean this one.
+    pub fn select(&mut self, name: &ContextName) -> Result<(), SettingsError> {
+        self.get(name)?;
+        self.current = Some(name.clone());
+        Ok(())
+    }
+
+    /// Gives a context another name.
+    pub fn rename(&mut self, name: &ContextName, to: ContextName) -> Result<(), SettingsError> {
+        self.get(name)?;
+        if *name != to && self.contexts.contains_key(&to) {
+            return Err(SettingsError::Invalid(format!("context {to} already exists; choose another name")));
+        }
+        if self.current.as_ref() == Some(name) {
+            self.current = Some(to.clone());
+        }
+        if let Some(context) = self.contexts.remove(name) {
+            self.contexts.insert(to, context);
+        }
+        Ok(())
+    }
+
+    /// Forgets a context; the files that it names stay. True: it was in use.
+    pub fn delete(&mut self, name: &ContextName) -> Result<bool, SettingsError> {
+        self.contexts.remove(name).ok_or_else(|| self.unknown(name))?;
+        Ok(self.current.take_if(|current| current == name).is_some())
+    }
+}
+
+/// Where the file is: `$XDG_CONFIG_HOME/meridian`, or `~/.config/meridian`. None: this user has no home.
+pub fn path(variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    // XDG: a path that is not absolute is none.
+    let folder = |name| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let folder = folder("XDG_CONFIG_HOME").or_else(|| folder("HOME").map(|home| home.join(".config")))?;
+    Some(folder.join("meridian/contexts.toml"))
+}
+
+/// What the file says, and its text.
+pub fn load_from(path: &Path) -> Result<(Contexts, String), SettingsError> {
+    let invalid = |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
+    let text = read_private(path).map_err(|error| invalid(error.to_string()))?;
+    Ok((parse(&text).map_err(invalid)?, text))
+}
+
+/// Reads a file that only its owner may read. A missing file counts as empty.
+fn read_private(path: &Path) -> io::Result<String> {
+    let mut file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+        file => file?,
+    };
+    if let Some(mode) = meridian_files::exposed_mode(&file, path)? {
+        return Err(io::Error::other(format!(
+            "other users can read this file (mode {mode:03o}); restrict it with chmod 600 {}",
+            path.display()
+        )));
+    }
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    meridian_files::text(&bytes)
+}
+
+/// Parses the text of the file, and rejects unknown keys.
+pub fn parse(text: &str) -> Result<Contexts, String> {
+    let file: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
+    check_keys("this file", &file, &KEYS)?;
+    for (name, context) in file.get("contexts").and_then(toml::Value::as_table).into_iter().flatten() {
+        context
+            .as_table()
+            .map_or(Ok(()), |keys| check_keys(&format!("context {name}"), keys, &CONTEXT_KEYS))?;
+    }
+    // From the text, so that an error says the line.
+    toml::from_str(text).map_err(|error| error.to_string())
+}
+
+/// What is misspelt would say nothing.
+fn check_keys(whose: &str, table: &toml::Table, known: &[&str]) -> Result<(), String> {
+    let Some(other) = table.keys().find(|key| !known.contains(&key.as_str())) else { return Ok(()) };
+    let like = did_you_mean(other, known.iter().copied());
+    Err(format!("unknown key {other} in {whose}{like}; valid keys: {}", known.join(", ")))
+}
+
+/// This user's contexts.
+pub fn load(variable: &dyn Fn(&str) -> Option<String>) -> Result<Contexts, SettingsError> {
+    path(variable).map_or(Ok(Contexts::default()), |path| Ok(load_from(&path)?.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(text: &str) -> ContextName {
+        text.parse().unwrap()
+    }
+
+    fn at(endpoint: &str) -> Context {
+        Context { endpoints: vec![endpoint.to_owned()], ..Context::default() }
+    }
+
+    #[test]
+    fn the_first_is_in_use_until_another_is_chosen_or_it_is_gone() {
+        let mut contexts = Contexts::default();
+        let current = |contexts: &Contexts| contexts.current().unwrap().map(ToString::to_string);
+        contexts.add(name("prod"), at("a:1"), false).unwrap();
+        contexts.add(name("lab"), at("b:1"), false).unwrap();
+        assert_eq!(current(&contexts).as_deref(), Some("prod"));
+        contexts.add(name("lab"), at("b:1"), false).unwrap();
+        let refused = contexts.add(name("lab"), at("c:1"), false).unwrap_err().to_string();
+        assert!(refused.contains("--replace"), "{refused}");
+        contexts.add(name("lab"), at("c:1"), true).unwrap();
+
+        contexts.select(&name("lab")).unwrap();
+        contexts.rename(&name("lab"), name("test")).unwrap();
+        assert_eq!(current(&contexts).as_deref(), Some("test"));
+        assert_eq!(contexts.get(&name("test")).unwrap(), &at("c:1"));
+        assert!(contexts.rename(&name("test"), name("prod")).is_err());
+        assert!(!contexts.delete(&name("prod")).unwrap());
+        assert!(contexts.delete(&name("test")).unwrap(), "it was in use");
+        assert_eq!(current(&contexts), None);
+        let unknown = contexts.select(&name("test")).unwrap_err().to_string();
+        assert!(unknown.contains("available contexts: none"), "{unknown}");
+    }
+
+    #[test]
+    fn a_name_is_one_word() {
+        for good in ["prod", "eu-1.example", "ada@prod", "läb"] {
+            assert_eq!(name(good).to_string(), good);
+        }
+        for bad in ["", "two words", "-x", "a/b", "a\nb"] {
+            assert!(bad.parse::<ContextName>().is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_misspelt_key_and_a_context_that_is_gone_are_told() {
+        let whole = Context {
+            cluster: Some("c".into()),
+            endpoints: vec!["a:1".to_owned()],
+            region: Some("us".to_owned()),
+            tenant: TenantName::new("shop").ok(),
+            credentials: CredentialFiles {
+                tls_ca: Some("ca".into()),
+                tls_cert: Some("cert".into()),
+                tls_key: Some("key".into()),
+                api_key_file: Some("api".into()),
+            },
+        };
+        let all: Vec<String> = toml::Table::try_from(&whole).unwrap().keys().cloned().collect();
+        assert_eq!(all.len(), CONTEXT_KEYS.len());
+        assert!(all.iter().all(|key| CONTEXT_KEYS.contains(&key.as_str())), "{all:?}");
+
+        let refused = parse("[contexts.prod]\nendpoint = [\"https://a:1\"]").unwrap_err();
+        assert!(
+            refused.starts_with("unknown key endpoint in context prod (did you mean endpoints?)"),
+            "{refused}"
+        );
+        let mut gone = parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
+        let refused = gone.current().unwrap_err().to_string();
+        assert!(refused.contains("context prd does not exist (did you mean prod?)"), "{refused}");
+        assert!(refused.contains("`meridian context use`"), "{refused}");
+        gone.select(&name("prod")).unwrap();
+        assert_eq!(gone.current().unwrap(), Some(&name("prod")));
+    }
+
+    #[test]
+    fn rejects_a_file_that_others_can_read() {
+        use std::os::unix::fs::PermissionsExt as _;
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(load_from(file.path()).is_ok());
+        std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(0o644)).unwrap();
+        let error = load_from(file.path()).unwrap_err().to_string();
+        assert!(error.contains("(mode 644)") && error.contains("chmod 600"), "{error}");
+    }
+}

@@ -42,7 +42,7 @@ func resolvedWith(t *testing.T, settings Settings, set map[string]string) (resol
 	}, loadContexts)
 }
 
-// These cases mirror the CLI's tests in services/cli/src/settings.rs.
+// These cases mirror the Rust client's tests in services/sdk/rust/src/settings/mod.rs.
 func TestSettingsPrecedence(t *testing.T) {
 	at := func(endpoint string) Settings { return Settings{Endpoints: []string{endpoint}} }
 	for _, row := range []struct {

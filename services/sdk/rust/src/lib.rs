@@ -25,6 +25,7 @@
 //! | Read a stream from a position that you store | [`Client::consumer`] |
 //! | Share a stream's partitions in a consumer group | [`Client::group_consumer`] |
 //! | Process a work queue with retries and a dead-letter queue | [`Client::queue_worker`] |
+//! | Connect with a context or the `MERIDIAN_*` environment variables | [`Settings::connect`] |
 //! | Configure authentication and TLS | [`Client::with_api_key`], [`Client::with_tls`] |
 //! | Manage streams, nodes, access control and billing | [`Client::admin`] |
 //! | Verify that all regions store the same data | [`verify`] |
@@ -70,6 +71,8 @@ mod options;
 mod publisher;
 mod queue;
 mod queue_admin;
+#[doc(hidden)]
+pub mod settings;
 mod shell;
 mod stalls;
 mod tls;
@@ -93,6 +96,8 @@ pub use meridian_wire::{ApiError, Reason, v1};
 pub use options::{ClientOptions, ConsumerOptions, PublisherOptions, StartFrom};
 pub use publisher::{Ack, Delivery, Event, Failover, PublishError, Publisher, Stored, TrySendError};
 pub use queue::{Job, JobError, QueueWorker, WorkerOptions};
+#[doc(inline)]
+pub use settings::{Settings, contexts::ContextName, credentials::CredentialFiles, error::SettingsError};
 pub use stalls::StalledTransactions;
 pub use tls::{CertificateError, TlsOptions};
 pub use trace::Trace;

@@ -2,11 +2,14 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
+use jiff::civil::{Date, date};
 use meridian_types::Timestamp;
 
 const DAY_MS: u64 = 86_400_000;
 const FIRST_YEAR: u32 = 1970;
+const EPOCH: Date = date(FIRST_YEAR as i16, 1, 1);
 
 /// A day in UTC, written `2026-03-31`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -91,24 +94,20 @@ impl Month {
         Day { month: self, index: self.length() as u8 - 1 }
     }
 
-    /// Days from 1970 to its beginning. Years are counted from March, so that a leap day is the last of its year.
+    /// The number of days from 1970 to the start of the month. Months after `LAST`, which serve only as exclusive bounds, have 31 days.
     fn days_before(self) -> u64 {
-        let months = u64::from(self.0) + u64::from(FIRST_YEAR) * 12 - 2;
-        let (year, month) = (months / 12, months % 12);
-        year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 - 719_468
+        let month = self.0.min(Self::LAST.0);
+        let first = date((FIRST_YEAR + month / 12) as i16, (month % 12 + 1) as i8, 1);
+        first.duration_since(EPOCH).as_hours() as u64 / 24 + u64::from(self.0 - month) * 31
     }
 }
 
 impl Day {
     /// The day that a time is in.
     pub fn of(time: Timestamp) -> Self {
-        let days = (time.0 / DAY_MS).min(Month::LAST.next().days_before() - 1);
-        // 400 years have 4,800 months and 146,097 days, so this is off by a month at most.
-        let mut month = Month((days * 4_800 / 146_097) as u32 + 1);
-        while month.days_before() > days {
-            month = month.previous();
-        }
-        Self { month, index: (days - month.days_before()) as u8 }
+        let date = EPOCH.saturating_add(Duration::from_millis(time.0));
+        let month = Month((date.year() as u32 - FIRST_YEAR) * 12 + date.month() as u32 - 1);
+        Self { month, index: date.day() as u8 - 1 }
     }
 
     /// When it begins.

@@ -18,7 +18,7 @@ const WIDTH: usize = 100;
 
 const HEAD: &str = "\
 # Meridian node configuration. Commented-out keys show their default, or an example if they have no default.
-# Paths are relative to this file's directory. Sizes (B, KiB, MiB, GiB) and durations (us, ms, s, m, h) need a unit.
+# Paths are relative to this file's directory. Sizes take a unit such as KiB, MiB or GiB. Durations need one of us, ms, s, m, h.
 ";
 
 /// Configuration commands.

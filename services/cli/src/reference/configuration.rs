@@ -9,7 +9,7 @@ A node reads its configuration from node.toml at startup. To get started, run `m
 
 | type | format |
 | --- | --- |
-| size | an integer followed by B, KiB, MiB or GiB: `\"64MiB\"` |
+| size | an integer followed by B (the default), KiB, MiB, GiB, TiB, kB, MB, GB or TB: `\"64MiB\"` |
 | duration | an integer followed by us, ms, s, m or h: `\"80ms\"` |
 | text, number, true or false | standard TOML. Relative paths are resolved from the directory of node.toml |
 ";

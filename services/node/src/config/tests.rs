@@ -109,7 +109,7 @@ fn a_missing_key_and_a_value_of_the_wrong_kind_are_named() {
         refusal("uuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"", "uuid = \"x\"").contains("uuid = \"x\"")
     );
     assert!(refusal("client = \"127.0.0.1:7402\"", "client = \"7402\"").contains("client = \"7402\""));
-    let message = refusal_with("[limits]\nlink_credit_bytes = \"32MB\"");
+    let message = refusal_with("[limits]\nlink_credit_bytes = \"32 megabytes\"");
     assert!(message.contains("is not a size") && message.contains("link_credit_bytes"), "{message}");
     let message = refusal_with("[storage]\nwhen_full = \"drop\"");
     assert!(message.contains("`refuse`") && message.contains("`drop-oldest`"), "{message}");

@@ -22,7 +22,7 @@ pub enum UnitError {
     Duration(String),
 }
 
-/// Splits `64MiB` into 64 and `MiB`.
+/// Splits `80ms` into 80 and `ms`.
 fn split(text: &str) -> Option<(u64, &str)> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -47,16 +47,14 @@ impl ByteSize {
     }
 }
 
+/// The units in which sizes are printed, largest first.
 const SIZES: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 impl FromStr for ByteSize {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let error = || UnitError::Size(text.to_owned());
-        let (count, unit) = split(text).ok_or_else(error)?;
-        let (_, factor) = SIZES.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
-        count.checked_mul(*factor).map(Self).ok_or_else(error)
+        meridian_types::parse_bytes(text).map(Self).map_err(|_| UnitError::Size(text.to_owned()))
     }
 }
 
@@ -162,8 +160,8 @@ mod tests {
         }
         assert_eq!(ByteSize(1500).to_string(), "1500B");
         assert_eq!("64 MiB".parse(), Ok(ByteSize::mib(64)));
-        for bad in
-            ["", "64", "MiB", "64MB", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]
+        assert_eq!(["64", "64MB"].map(str::parse::<ByteSize>), [Ok(ByteSize(64)), Ok(ByteSize(64_000_000))]);
+        for bad in ["", "MiB", "64Mb", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]
         {
             assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use meridian_types::parse_bytes;
+
 /// `336776` → `336,776`.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
@@ -119,34 +121,6 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(number * factor).map_err(|_| format!("{text:?} is out of range"))
 }
 
-/// Reads `65536`, `64KiB`, `1MiB`, `10GiB`, `1TiB`, and `kB`, `MB`, `GB`, `TB` by thousands.
-///
-/// # Errors
-/// What to write instead.
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let (number, unit) = split(text);
-    let factor: u64 = match unit {
-        "" | "B" => 1,
-        "KiB" | "K" | "k" => 1 << 10,
-        "MiB" | "M" => 1 << 20,
-        "GiB" | "G" => 1 << 30,
-        "TiB" | "T" => 1 << 40,
-        "kB" | "KB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "TB" => 1_000_000_000_000,
-        _ => {
-            return Err(format!(
-                "invalid size {text:?}: expected a value such as 65536, 64KiB, 1MiB or 10GiB"
-            ));
-        }
-    };
-    let number: u64 = number
-        .parse()
-        .map_err(|_| format!("invalid size {text:?}: expected a value such as 65536 or 64KiB"))?;
-    number.checked_mul(factor).ok_or_else(|| format!("{text:?} is out of range"))
-}
-
 /// Reads `KEY=VALUE`.
 ///
 /// # Errors
@@ -224,11 +198,6 @@ mod tests {
         assert_eq!(parse_time("1.5s"), Ok(Duration::from_millis(1500)));
         for bad in ["", "2", "m", "-1s", "2 fortnights", "1e400s"] {
             assert!(parse_time(bad).is_err(), "{bad:?}");
-        }
-        assert_eq!(parse_bytes("64KiB"), Ok(65536));
-        assert_eq!(parse_bytes("10 MB"), Ok(10_000_000));
-        for bad in ["", "KiB", "1.5MiB", "-1", "99999999999TiB"] {
-            assert!(parse_bytes(bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use meridian_access::{ApiKey, KeyId, PrincipalName};
 use meridian_files::{Readers, replace};
+use meridian_admin::access::access_service::make_owner;
 use meridian_gateway::Gateway;
 
 use crate::config::NodeConfig;
@@ -51,7 +52,7 @@ pub(crate) async fn admit(config: &NodeConfig, gateway: &Gateway) {
         tracing::warn!(file = %waiting.display(), "the owner key file does not contain a valid API key; create a new key with `meridian auth new-owner`");
         return;
     };
-    match gateway.make_owner(&key, owner).await {
+    match make_owner(gateway, &key, owner).await {
         Ok(()) => {
             tracing::warn!(key = %key.id(), "the API key in this node's data directory now has the owner role");
             if let Err(error) = fs::remove_file(&waiting) {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use meridian_gateway::{Metrics, SetCounter as _};
+use meridian_transport::metrics::{Metrics, SetCounter as _};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::statvfs::statvfs;
 use nix::sys::time::TimeValLike as _;

@@ -12,6 +12,7 @@ mod kafka;
 mod listeners;
 mod mirror;
 mod peers;
+mod routes;
 mod runtime;
 mod storage;
 mod surroundings;
@@ -21,7 +22,10 @@ mod waiting;
 use std::sync::{Arc, OnceLock};
 
 use meridian_batch::MaybeTraces;
-use meridian_gateway::{BrowserCalls, Gateway, Metrics, REFUSED_AT_ONCE};
+use meridian_gateway::browser_calls::BrowserCalls;
+use meridian_admin::admin::Admin;
+use meridian_transport::metrics::Metrics;
+use meridian_transport::connections::REFUSED_AT_ONCE;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::{DurableBoard, NodeIdentity, Vetting};
 use meridian_region::{Agent, FoundingError, Region, until_restored};
@@ -36,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::error::ServeError;
 
 use self::admin::show_memory_bound;
-use self::gateway::{Clients, gateway};
+use self::gateway::{Clients, services};
 use self::groups::{Groups, excluded};
 use self::listeners::{ForClients, Listeners, ended};
 use self::mirror::Mirror;
@@ -79,13 +83,13 @@ struct Node {
 }
 
 /// The gateway, the links, and the services for browsers, once the node has its shards.
-type Serving = Arc<RwLock<Option<(Gateway, BrowserCalls)>>>;
+type Serving = Arc<RwLock<Option<(Admin, BrowserCalls)>>>;
 
 /// What the peer and admin listeners need, set once it is there.
 #[derive(Default)]
 struct Opened {
     host: Arc<OnceLock<Arc<ShardHost>>>,
-    gateway: Arc<OnceLock<Gateway>>,
+    admin: Arc<OnceLock<Admin>>,
     serving: Serving,
     waiting: WaitReason,
 }
@@ -242,12 +246,12 @@ async fn serve_shards(
     let mut beside = JoinSet::new();
     beside.spawn(agent.run());
     let mirror = Mirror::start(node, host)?;
-    let gateway = gateway(node, host, &mirror.links, &opened.serving);
-    let _ = opened.gateway.set(gateway.clone());
+    let admin = services(node, host, &mirror.links, &opened.serving);
+    let _ = opened.admin.set(admin.clone());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
     beside.spawn(show_memory_bound(config, node.region.clone(), node.catalog.clone(), metrics));
-    let mut clients = Clients::start(node, gateway.clone(), listeners).await?;
-    *opened.serving.write() = Some((gateway, clients.browsers()));
+    let mut clients = Clients::start(node, admin.clone(), listeners).await?;
+    *opened.serving.write() = Some((admin, clients.browsers()));
     let fault = tokio::select! {
         why = clients.serve(node, host) => Some(why),
         Err(why) = mirror.follow_catalog(node, host) => Some(why),

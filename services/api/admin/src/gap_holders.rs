@@ -11,7 +11,7 @@ type Holders = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct GapHolders(Mutex<Holders>);
+pub struct GapHolders(Mutex<Holders>);
 
 impl GapHolders {
     /// Those that have all of a gap.

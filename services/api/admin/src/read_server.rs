@@ -17,15 +17,19 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use crate::gateway::Gateway;
-use crate::region::digest_progress::DigestProgress;
-use crate::region::digests::{DigestAnswers, ranges_of};
-use crate::region::extents::lanes_of;
-use crate::region::kept_rows::{rows_of, wanted_by};
-use crate::region::lane_read::{LaneBatch, fate_to_wire, read_with_room};
-use crate::region::lane_watch::{Grown, GrowthWatch};
-use crate::transport::byte_budget::{ByteBudget, BytePermit};
-use crate::transport::call_limits::MESSAGE_BYTES;
+use crate::admin::Admin;
+use crate::digest_stream::{DigestAnswers, tell_digests};
+use meridian_reads::digest_progress::DigestProgress;
+use meridian_reads::digests::ranges_of;
+use meridian_reads::extents::lanes_of;
+use meridian_reads::kept_rows::{rows_of, wanted_by};
+use meridian_reads::lane_read::{LaneBatch, fate_to_wire, read_with_room};
+use meridian_reads::lane_watch::{Grown, GrowthWatch};
+use meridian_transport::byte_budget::{ByteBudget, BytePermit};
+use meridian_transport::call_limits::MESSAGE_BYTES;
+use meridian_reads::backlog::at_risk_here;
+use meridian_reads::lane_index::lane_index_here;
+use meridian_reads::node_word::node_word;
 
 /// Bytes in flight to one other node. Each has a budget of its own: one that does not read blocks nobody else, and no
 /// holder of this memory waits for another node's.
@@ -38,14 +42,14 @@ const GROWN_MAX: usize = 512;
 /// Answers other nodes' reads, and refuses them until the gateway is ready.
 #[derive(Clone)]
 pub struct ReadServer {
-    gateway: Arc<OnceLock<Gateway>>,
+    admin: Arc<OnceLock<Admin>>,
     budgets: Arc<Mutex<BTreeMap<NodeId, Arc<ByteBudget>>>>,
 }
 
 impl ReadServer {
     /// Answers from what `gateway` will serve.
-    pub fn new(gateway: Arc<OnceLock<Gateway>>) -> Self {
-        Self { gateway, budgets: Arc::default() }
+    pub fn new(admin: Arc<OnceLock<Admin>>) -> Self {
+        Self { admin, budgets: Arc::default() }
     }
 
     /// The tonic service, with room for a batch.
@@ -59,7 +63,7 @@ impl ReadServer {
         &self,
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
-    ) -> Result<(Gateway, NodeId), ApiError> {
+    ) -> Result<(Admin, NodeId), ApiError> {
         self.meet_by(call, extensions, Region::meet)
     }
 
@@ -68,7 +72,7 @@ impl ReadServer {
         &self,
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
-    ) -> Result<(Gateway, NodeId), ApiError> {
+    ) -> Result<(Admin, NodeId), ApiError> {
         self.meet_by(call, extensions, Region::meet_anyone)
     }
 
@@ -77,18 +81,18 @@ impl ReadServer {
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
         meet: fn(&Region, &v1::Hello, &Extensions) -> Result<NodeId, ApiError>,
-    ) -> Result<(Gateway, NodeId), ApiError> {
+    ) -> Result<(Admin, NodeId), ApiError> {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
-        let gateway = self.gateway.get().cloned().ok_or_else(not_ready)?;
+        let admin = self.admin.get().cloned().ok_or_else(not_ready)?;
         let call =
             call.ok_or_else(|| refused("the request does not identify the sending and receiving nodes"))?;
         let hello = call.from.as_ref().ok_or_else(|| refused("the request does not identify the sending node (no Hello message)"))?;
-        let node = meet(gateway.region(), hello, extensions)?;
-        if call.to_node != gateway.me().node.0 {
-            return Err(refused(format!("this is node {}, not node {}", gateway.me().node, call.to_node)));
+        let node = meet(admin.region(), hello, extensions)?;
+        if call.to_node != admin.me().node.0 {
+            return Err(refused(format!("this is node {}, not node {}", admin.me().node, call.to_node)));
         }
-        gateway.check_readable()?;
-        Ok((gateway, node))
+        admin.check_readable()?;
+        Ok((admin, node))
     }
 
     fn budget(&self, node: NodeId) -> Arc<ByteBudget> {
@@ -108,26 +112,26 @@ fn shards_of(shards: &[v1::ShardRef]) -> Result<Vec<ShardId>, ApiError> {
     Ok(shards.iter().map(ShardId::try_from).collect::<Result<_, _>>()?)
 }
 
-impl Gateway {
+
     /// Splits shards into those that are served here and the others.
-    fn split_served(&self, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
+    fn split_served(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
         let (here, not_here): (Vec<_>, Vec<_>) =
-            shards.into_iter().partition(|shard| self.region().serves(*shard));
+            shards.into_iter().partition(|shard| admin.region().serves(*shard));
         (here, not_here.into_iter().map(v1::ShardRef::from).collect())
     }
 
     /// Checks that a lane is served here.
-    fn served_lane(&self, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
+    fn served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
         let lane = lane
             .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
         let lane = Lane::try_from(lane)?;
         // This node's catalog may be behind.
         let unknown =
             || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-        let shard = self.shard_of(lane).ok_or_else(unknown)?;
-        if self.region().serves(shard) { Ok(lane) } else { Err(not_served(shard)) }
+        let shard = admin.reads().shard_of(lane).ok_or_else(unknown)?;
+        if admin.region().serves(shard) { Ok(lane) } else { Err(not_served(shard)) }
     }
-}
+
 
 #[tonic::async_trait]
 impl v1::read_service_server::ReadService for ReadServer {
@@ -141,12 +145,12 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<Self::WatchLanesStream>, Status> {
         let (_, extensions, mut requests) = request.into_parts();
         let first = requests.message().await?.unwrap_or_default();
-        let (gateway, node) = self.meet(first.call.as_ref(), &extensions)?;
+        let (admin, node) = self.meet(first.call.as_ref(), &extensions)?;
         let stream = StreamId(first.stream_id);
         let (answers, queued) = mpsc::channel(1);
         let watching = Watching {
-            growth: GrowthWatch::new(stream, gateway.host()),
-            gateway,
+            growth: GrowthWatch::new(stream, admin.host()),
+            admin,
             here: BTreeSet::new(),
             not_here: BTreeSet::new(),
             grown: BTreeSet::new(),
@@ -165,13 +169,13 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadLaneRequest>,
     ) -> Result<Response<Self::ReadLaneStream>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, node) = self.meet_anyone(request.call.as_ref(), &extensions)?;
-        let lane = gateway.served_lane(request.lane.as_ref())?;
+        let (admin, node) = self.meet_anyone(request.call.as_ref(), &extensions)?;
+        let lane = served_lane(&admin, request.lane.as_ref())?;
         let budget = self.budget(node);
-        let most = request.max_bytes.min(gateway.config().subscriber_buffer_bytes as u64).max(1);
+        let most = request.max_bytes.min(admin.gateway().config().subscriber_buffer_bytes as u64).max(1);
         let limit = usize::try_from(most.min(budget.capacity())).unwrap_or(usize::MAX);
         let from = Offset(request.from);
-        let read = || gateway.read_here(lane, from, limit);
+        let read = || admin.reads().read_here(lane, from, limit);
         let (batches, end, room) = read_with_room(&budget, limit, read).await?;
         Ok(Response::new(futures::stream::iter(answers(batches, end, room)).boxed()))
     }
@@ -181,10 +185,10 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadExtentsRequest>,
     ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet_anyone(request.call.as_ref(), &extensions)?;
-        let (here, not_here) = gateway.split_served(shards_of(&request.shards)?);
+        let (admin, _) = self.meet_anyone(request.call.as_ref(), &extensions)?;
+        let (here, not_here) = split_served(&admin, shards_of(&request.shards)?);
         let time = request.time_ms.map(Timestamp);
-        let extents = gateway.extents_here(StreamId(request.stream_id), here, time).await?;
+        let extents = admin.reads().extents_here(StreamId(request.stream_id), here, time).await?;
         Ok(Response::new(v1::ReadExtentsResponse { lanes: lanes_of(extents), not_here }))
     }
 
@@ -193,9 +197,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadLatestRequest>,
     ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
         let shards = shards_of(&request.shards)?;
-        let (extents, others) = gateway.confirmed_here(StreamId(request.stream_id), &shards).await?;
+        let (extents, others) = admin.reads().confirmed_here(StreamId(request.stream_id), &shards).await?;
         let not_here = others.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse { lanes: lanes_of(extents), not_here }))
     }
@@ -205,8 +209,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadOriginEndsRequest>,
     ) -> Result<Response<v1::ReadOriginEndsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet_anyone(request.call.as_ref(), &extensions)?;
-        let answer = gateway.answer_origin_ends(request).await?;
+        let (admin, _) = self.meet_anyone(request.call.as_ref(), &extensions)?;
+        let answer = admin.reads().answer_origin_ends(request).await?;
         answer.map(Response::new).ok_or_else(|| Status::unimplemented("the origin runs release 0.2.0"))
     }
 
@@ -215,11 +219,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadDigestRequest>,
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
-        let lane = gateway.served_lane(request.lane.as_ref())?;
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let lane = served_lane(&admin, request.lane.as_ref())?;
         let range =
             LaneRange { lane, start: Offset(request.start), end: Offset(request.end), of_batches: false };
-        Ok(Response::new(gateway.digest_here(range).await?))
+        Ok(Response::new(admin.reads().digest_here(range).await?))
     }
 
     async fn read_digests(
@@ -227,12 +231,12 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadDigestsRequest>,
     ) -> Result<Response<Self::ReadDigestsStream>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
         let ranges = ranges_of(&request.ranges)?;
-        let (reader, tally) = (gateway.clone(), Arc::new(DigestProgress::default()));
+        let (reader, tally) = (admin.clone(), Arc::new(DigestProgress::default()));
         let counted = tally.clone();
-        let work = async move { reader.served_digests(&ranges, &counted).await };
-        Ok(Response::new(gateway.tell_digests(tally, work)))
+        let work = async move { reader.reads().served_digests(&ranges, &counted).await };
+        Ok(Response::new(tell_digests(&admin, tally, work)))
     }
 
     async fn read_at_risk(
@@ -240,9 +244,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadAtRiskRequest>,
     ) -> Result<Response<v1::ReadAtRiskResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
-        let (here, not_here) = gateway.split_served(shards_of(&request.shards)?);
-        let (outbound, at_risk) = gateway.at_risk_here(here).await?;
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let (here, not_here) = split_served(&admin, shards_of(&request.shards)?);
+        let (outbound, at_risk) = at_risk_here(admin.reads(), here).await?;
         Ok(Response::new(v1::ReadAtRiskResponse { outbound, at_risk: Some(at_risk), not_here }))
     }
 
@@ -251,8 +255,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadNodeRequest>,
     ) -> Result<Response<v1::NodeWord>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
-        Ok(Response::new(gateway.node_word()))
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
+        Ok(Response::new(node_word(admin.reads())))
     }
 
     async fn find_frame(
@@ -260,9 +264,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::FindFrameRequest>,
     ) -> Result<Response<v1::FindFrameResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
-        let lane = gateway.served_lane(request.lane.as_ref())?;
-        let found = gateway.find_frame_here(lane, Offset(request.offset)).await?;
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let lane = served_lane(&admin, request.lane.as_ref())?;
+        let found = admin.gateway().find_frame_here(lane, Offset(request.offset)).await?;
         let (seq, hlc) = found.map_or((0, 0), |(seq, hlc)| (seq.0, hlc.0));
         Ok(Response::new(v1::FindFrameResponse { seq, hlc }))
     }
@@ -272,9 +276,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadLaneIndexRequest>,
     ) -> Result<Response<v1::ReadLaneIndexResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
-        let lane = gateway.served_lane(request.lane.as_ref())?;
-        Ok(Response::new(gateway.lane_index_here(lane, &request).await?))
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let lane = served_lane(&admin, request.lane.as_ref())?;
+        Ok(Response::new(lane_index_here(admin.reads(), lane, &request).await?))
     }
 
     async fn ask_group(
@@ -283,9 +287,9 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::AskGroupResponse>, Status> {
         let (_, extensions, mut request) = request.into_parts();
         let call = request.call.take();
-        let (gateway, node) = self.meet_anyone(call.as_ref(), &extensions)?;
-        let is_neighbour = !gateway.is_elsewhere(node);
-        Ok(Response::new(gateway.answer_about_group(request, is_neighbour).await))
+        let (admin, node) = self.meet_anyone(call.as_ref(), &extensions)?;
+        let is_neighbour = !admin.reads().is_elsewhere(node);
+        Ok(Response::new(admin.groups().answer_about_group(request, is_neighbour).await))
     }
 
     async fn tell_demand(
@@ -293,8 +297,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::TellDemandRequest>,
     ) -> Result<Response<v1::TellDemandResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, node) = self.meet(request.call.as_ref(), &extensions)?;
-        gateway.quota_table().hear(node, request.demands);
+        let (admin, node) = self.meet(request.call.as_ref(), &extensions)?;
+        admin.gateway().quota_table().hear(node, request.demands);
         Ok(Response::new(v1::TellDemandResponse {}))
     }
 
@@ -303,9 +307,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadKeptRequest>,
     ) -> Result<Response<v1::ReadKeptResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (gateway, _) = self.meet(request.call.as_ref(), &extensions)?;
-        let (here, not_here) = gateway.split_served(shards_of(&request.shards)?);
-        let shards = rows_of(gateway.kept_here(here, wanted_by(&request)).await?);
+        let (admin, _) = self.meet(request.call.as_ref(), &extensions)?;
+        let (here, not_here) = split_served(&admin, shards_of(&request.shards)?);
+        let shards = rows_of(admin.reads().kept_here(here, wanted_by(&request)).await?);
         Ok(Response::new(v1::ReadKeptResponse { shards, not_here }))
     }
 }
@@ -333,7 +337,7 @@ fn answers(
 
 /// A node's watch of a stream's lanes.
 struct Watching {
-    gateway: Gateway,
+    admin: Admin,
     growth: GrowthWatch,
     /// Updates that wait until the node reads the last one.
     here: BTreeSet<ShardId>,
@@ -351,15 +355,15 @@ impl Watching {
         answers: &Answers,
     ) -> Result<(), ApiError> {
         self.hear(&first)?;
-        let gateway = self.gateway.clone();
-        let draining = gateway.until_draining();
+        let admin = self.admin.clone();
+        let draining = admin.until_draining();
         tokio::pin!(draining);
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let has_news = !(self.here.is_empty() && self.not_here.is_empty() && self.grown.is_empty());
             tokio::select! {
-                () = &mut draining => return Err(self.gateway.not_ready()),
+                () = &mut draining => return Err(self.admin.not_ready()),
                 () = answers.closed() => return Ok(()),
                 message = requests.message() => match message {
                     Ok(Some(request)) => self.hear(&request)?,
@@ -378,8 +382,8 @@ impl Watching {
 
     fn hear(&mut self, request: &v1::WatchLanesRequest) -> Result<(), ApiError> {
         for shard in shards_of(&request.watch)? {
-            let handle = self.gateway.host().get(shard);
-            match handle.filter(|_| self.gateway.region().serves(shard)) {
+            let handle = self.admin.host().get(shard);
+            match handle.filter(|_| self.admin.region().serves(shard)) {
                 Some(handle) => {
                     self.growth.watch(&handle);
                     self.not_here.remove(&shard);
@@ -408,14 +412,14 @@ impl Watching {
         }
         if self.grown.len() > GROWN_MAX {
             let lanes = std::mem::take(&mut self.grown);
-            self.here.extend(lanes.into_iter().filter_map(|lane| self.gateway.shard_of(lane)));
+            self.here.extend(lanes.into_iter().filter_map(|lane| self.admin.reads().shard_of(lane)));
         }
     }
 
     /// A replica may be moved away or found damaged while it is watched.
     fn look(&mut self) {
         for shard in self.growth.watched() {
-            if !self.gateway.region().serves(shard) {
+            if !self.admin.region().serves(shard) {
                 self.leave(shard);
             }
         }
@@ -432,3 +436,6 @@ impl Watching {
         }
     }
 }
+
+
+

@@ -13,7 +13,7 @@ const COUNTS_FOR: Duration = Duration::from_secs(3 * 60);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct UnreachedAddresses(Mutex<BTreeMap<NodeId, Found>>);
+pub struct UnreachedAddresses(Mutex<BTreeMap<NodeId, Found>>);
 
 #[derive(Debug)]
 struct Found {

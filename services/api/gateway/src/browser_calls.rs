@@ -17,11 +17,11 @@ use tower::{Layer as _, Service as _};
 
 use crate::gateway::Gateway;
 use crate::gateway::caller::LoggedIn;
-use crate::transport::call_limits::Call;
-use crate::transport::connections::Connection;
-use crate::transport::exchange::Reset;
-use crate::transport::metering::Metering;
-use crate::transport::revocable_body::RevocableBody;
+use meridian_transport::call_limits::Call;
+use meridian_transport::connections::Connection;
+use meridian_transport::exchange::Reset;
+use meridian_transport::metering::Metering;
+use meridian_transport::revocable_body::RevocableBody;
 
 /// What is said of the connection and not of the call, which may be passed on to another node; and cookies, which are for nobody else.
 const NOT_OF_THE_CALL: [&str; 6] =

@@ -10,12 +10,13 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::metrics::QuotaLabel;
+use meridian_transport::metrics::QuotaLabel;
+use meridian_metadata::catalog::TRANSACTIONS;
 
 /// Shorter than callers are patient, so that they hear why nothing happens; they try again all the same.
-pub(crate) const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
+pub const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 /// How long a change waits for nodes to confirm it, if the request has no `timeout_ms`.
-pub(crate) const SPREAD_DEFAULT: Duration = Duration::from_secs(3);
+pub const SPREAD_DEFAULT: Duration = Duration::from_secs(3);
 /// Nodes get at least this long to confirm after a slow proposal, unless the call's gRPC deadline comes first.
 const SPREAD_LEAST: Duration = Duration::from_secs(1);
 
@@ -24,7 +25,7 @@ impl Gateway {
     ///
     /// # Errors
     /// The catalog refuses the change, or has no reachable leader.
-    pub(crate) async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
+    pub async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
         Ok(self.commit_change_by(change, PROPOSE_WITHIN, Instant::now() + SPREAD_DEFAULT).await?.0)
     }
 
@@ -33,7 +34,7 @@ impl Gateway {
     ///
     /// # Errors
     /// As [`Gateway::commit_change`].
-    pub(crate) async fn commit_change_by(
+    pub async fn commit_change_by(
         &self,
         change: Change,
         within: Duration,
@@ -61,7 +62,7 @@ impl Gateway {
     ///
     /// # Errors
     /// As [`Gateway::commit_change`].
-    pub(crate) async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
+    pub async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
         Ok(self.propose_counted(change, PROPOSE_WITHIN).await?.0)
     }
 
@@ -90,7 +91,7 @@ impl Gateway {
     ///
     /// # Errors
     /// As [`Gateway::raise_feature_level`]; at once if the level is too low and the catalog has no leader.
-    pub(crate) async fn require_feature_level(&self, level: u32) -> Result<(), ApiError> {
+    pub async fn require_feature_level(&self, level: u32) -> Result<(), ApiError> {
         if self.catalog().state().feature_level() < level && self.catalog().leader().is_none() {
             let message = format!(
                 "cannot raise the cluster to feature level {level}: the catalog has no leader. The \
@@ -107,7 +108,7 @@ impl Gateway {
     ///
     /// # Errors
     /// A node does not know that level yet.
-    pub(crate) async fn raise_feature_level(&self, to: u32) -> Result<(), ApiError> {
+    pub async fn raise_feature_level(&self, to: u32) -> Result<(), ApiError> {
         loop {
             let state = self.catalog().state();
             let next = state.feature_level() + 1;
@@ -122,4 +123,11 @@ impl Gateway {
             self.propose_change(Change::RaiseFeatureLevel(next)).await?;
         }
     }
+
+
+    /// Whether there may be any.
+    pub fn knows_transactions(&self) -> bool {
+        self.catalog().state().feature_level() >= TRANSACTIONS
+    }
+
 }

@@ -12,16 +12,18 @@ use crate::gateway::Gateway;
 use crate::publish::batch_stream::take_batches;
 use crate::publish::events::FREE_MEMORY;
 use crate::subscribe::subscription::{Opened, Order, open, open_at_once};
-use crate::transport::exchange::Reset;
-use crate::transport::request_messages::{RequestMessages, RequestStream};
-use crate::transport::response_body::{ResponseMemory, ResponseMessages};
-use crate::transport::response_stream::{in_order, reset_unless_fetched, response_stream};
+use meridian_transport::exchange::Reset;
+use meridian_transport::request_messages::{RequestMessages, RequestStream};
+use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
+use meridian_transport::response_stream::{in_order, reset_unless_fetched, response_stream};
+use crate::publish::events::publish_events;
+use crate::subscribe::latest::latest_and_open;
 
 /// The most answers of a PublishBatches stream that the client has not read; then no more batches are read.
 const ANSWERS: usize = 1024;
 
 /// Implements EventService.
-pub(crate) struct Events {
+pub struct Events {
     gateway: Gateway,
     round_robin: Arc<AtomicU32>,
 }
@@ -67,7 +69,7 @@ impl v1::event_service_server::EventService for Events {
         let arrived = RequestMessages::of(request.extensions()).next();
         let arrived = arrived.map_err(|error| self.refuse(error))?;
         let keyless = || self.round_robin.fetch_add(1, Ordering::Relaxed);
-        let published = self.gateway.publish_events(arrived, keyless).await;
+        let published = publish_events(&self.gateway, arrived, keyless).await;
         let (answer, room) = published.map_err(|error| self.refuse(error))?;
         let mut response = Response::new(answer);
         if room.bytes() > FREE_MEMORY {
@@ -119,7 +121,7 @@ impl v1::event_service_server::EventService for Events {
         let answer = async {
             gateway.check_ready()?;
             let (_, row) = gateway.stream(request.get_ref().stream.as_ref()).await?;
-            let (cursor, open) = gateway.latest_and_open(&row).await?;
+            let (cursor, open) = latest_and_open(gateway, &row).await?;
             let open = open.into_iter().map(|(lane, first)| v1::Position {
                 lane: Some(lane.into()),
                 offset: first.0,

@@ -15,9 +15,9 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use super::refusals::not_leader;
-use crate::gateway::Gateway;
-use crate::region::gather::SEEK_WITHIN;
-use crate::region::peers::PeerError;
+use crate::manager::GroupManager;
+use meridian_reads::gather::SEEK_WITHIN;
+use meridian_reads::peers::PeerError;
 
 const SEEK_EVERY: Duration = Duration::from_millis(50);
 /// How long whoever makes a global group waits for the other regions.
@@ -46,9 +46,9 @@ pub(crate) struct Silent;
 /// What each other region says of a group; none: that it has no such group.
 pub(crate) type Words = Vec<(RegionId, Result<Option<Word>, Silent>)>;
 
-impl Gateway {
+impl GroupManager {
     /// Asks a group's coordinator, and its successor if it does not answer. What was done by one that died before it said so may be done again.
-    pub(crate) async fn ask_group(&self, id: &GroupId, start: Vec<u8>, ask: Ask) -> Result<Answer, ApiError> {
+    pub async fn ask_group(&self, id: &GroupId, start: Vec<u8>, ask: Ask) -> Result<Answer, ApiError> {
         let request = v1::AskGroupRequest { start: start.into(), ..request_of(id, ask) };
         Box::pin(self.ask_coordinator(id, request)).await
     }
@@ -66,7 +66,7 @@ impl Gateway {
         loop {
             let answer = match self.region().route(self.shard_of_group(id)) {
                 Route::Here(_) => self.coordinate(id.clone(), request.clone()).await,
-                Route::There(node) => match self.peers().ask_group(node, request.clone()).await {
+                Route::There(node) => match self.reads().peers().ask_group(node, request.clone()).await {
                     Ok(answer) => told(answer),
                     Err(PeerError::Refused(error)) => Err(error),
                     Err(PeerError::Unreachable(why)) => {
@@ -86,7 +86,7 @@ impl Gateway {
     }
 
     /// Answers another node. Of this region: as the coordinator, or not at all. Nodes of other regions know no leaders here.
-    pub(crate) async fn answer_about_group(
+    pub async fn answer_about_group(
         &self,
         request: v1::AskGroupRequest,
         is_neighbour: bool,
@@ -115,7 +115,7 @@ impl Gateway {
     /// Asks another region for one that does not reach it.
     async fn pass_on(&self, request: v1::AskGroupRequest) -> v1::AskGroupResponse {
         let in_region = request.in_region;
-        let nodes = self.nodes_in(|region| u32::from(region.0) == in_region);
+        let nodes = self.reads().nodes_in(|region| u32::from(region.0) == in_region);
         // That region answers by itself, so nothing is passed on twice.
         let asked = self.ask_nodes(nodes, v1::AskGroupRequest { in_region: 0, ..request });
         let answer = tokio::time::timeout(FAR_WITHIN, asked).await.ok().flatten();
@@ -140,11 +140,6 @@ impl Gateway {
         state.nodes().map(|node| node.region).filter(|region| *region != home).collect()
     }
 
-    pub(crate) fn nodes_in(&self, is_wanted: impl Fn(RegionId) -> bool) -> Vec<NodeId> {
-        let state = self.catalog().state();
-        state.nodes().filter(|node| is_wanted(node.region)).map(|node| node.id).collect()
-    }
-
     /// What the other regions say of a group. `works`: members of this one have it, and whoever stands by is to leave it to them.
     pub(crate) async fn ask_regions(&self, id: &GroupId, works: bool) -> Words {
         let works_in: u32 = if works { self.host().home().region.0.into() } else { 0 };
@@ -167,11 +162,11 @@ impl Gateway {
         let name = self.catalog().state().region(region).ok_or(Silent)?.name.to_string();
         let ask = Ask::Get(v1::GetGroupRequest::default());
         let request = v1::AskGroupRequest { works_in, ..request_of(id, ask) };
-        let there = self.ask_nodes(self.nodes_in(|other| other == region), request.clone());
+        let there = self.ask_nodes(self.reads().nodes_in(|other| other == region), request.clone());
         let around = async move {
             tokio::time::sleep(AROUND_AFTER).await;
             let home = self.host().home().region;
-            let others = self.nodes_in(|other| other != region && other != home);
+            let others = self.reads().nodes_in(|other| other != region && other != home);
             self.ask_nodes(others, v1::AskGroupRequest { in_region: region.0.into(), ..request }).await
         };
         let answer = first([there.boxed(), around.boxed()].into_iter().collect());
@@ -195,7 +190,7 @@ impl Gateway {
         let ask = |node| {
             let request = request.clone();
             async move {
-                let told = self.peers().ask_group(node, request).await.ok()?;
+                let told = self.reads().peers().ask_group(node, request).await.ok()?;
                 told.answer.filter(|answer| told.in_region == in_region && is_word(answer))
             }
         };

@@ -33,10 +33,10 @@ use super::ask::DELETED_TERM;
 use super::find::until_applied;
 use super::queue::desk::Desk;
 use super::refusals::{RETRY_AFTER, invalid, is_no_queue, is_queue, not_found, not_kept, not_leader};
-use crate::coordination::coordinator::{Cell, Coordinator, Standing, State, Work};
-use crate::coordination::keeper::{NotKept, Ticket};
-use crate::gateway::Gateway;
-use crate::gateway::caller::Caller;
+use crate::runtime::coordinator::{Cell, Coordinator, Standing, State, Work};
+use crate::runtime::keeper::{NotKept, Ticket};
+use crate::manager::GroupManager;
+use crate::queue::load::restore_queue;
 
 /// Members of a group: each change of one is told to the log with all of them.
 const MEMBERS: usize = 1000;
@@ -45,7 +45,7 @@ const GLOBAL_WAIT: Duration = Duration::from_secs(1);
 
 /// What is asked, and of which group.
 struct Asked<'a> {
-    gateway: &'a Gateway,
+    manager: &'a GroupManager,
     coordinator: Arc<Coordinator>,
     cell: Arc<Cell>,
     id: GroupId,
@@ -72,7 +72,7 @@ fn stands_by(region: &str) -> ApiError {
     ApiError::new(Reason::GroupInUse, message).with("region", region)
 }
 
-impl Gateway {
+impl GroupManager {
     pub(crate) fn now(&self) -> Now {
         Now { instant: Instant::now(), time: self.clock().now() }
     }
@@ -119,7 +119,7 @@ impl Gateway {
         };
         let (cell, partitions) = (coordinator.cell(&id), stream.settings.partitions);
         let (stream, grown_from) = (stream.name.clone(), stream.grown_from.clone());
-        let asked = Asked { gateway: self, coordinator, cell, id, start, stream, partitions, grown_from };
+        let asked = Asked { manager: self, coordinator, cell, id, start, stream, partitions, grown_from };
         asked.cell.state.get_or_try_init(|| asked.load(&leader)).await?;
         // Who leaves does not wait for regions that are down, or have this one take the group over.
         if !leaves && !asked.is_left_to(request.works_in)? {
@@ -184,8 +184,8 @@ impl Asked<'_> {
     async fn load(&self, leader: &ShardHandle) -> Result<Mutex<State>, ApiError> {
         self.coordinator.memory.check_for_groups()?;
         until_applied(leader).await?;
-        let (gateway, home) = (self.gateway, self.gateway.host().home().region);
-        let found = gateway.find_group(&self.id).await?;
+        let (manager, home) = (self.manager, self.manager.host().home().region);
+        let found = manager.find_group(&self.id).await?;
         let Some(found) = found else { return Ok(Mutex::new(State::new(None, 0, Standing::Here))) };
         let (term, region) = (found.term(), found.shard.origin.region);
         if region != home {
@@ -195,14 +195,14 @@ impl Asked<'_> {
         }
         let mut said = BTreeMap::new();
         if found.stored.scope == i32::from(v1::GroupScope::Global) {
-            let words = gateway.ask_regions(&self.id, false).await;
+            let words = manager.ask_regions(&self.id, false).await;
             // While this region was away, another may have taken the group over.
             if let Some((other, _)) = standing::active(&words, v1::GroupScope::Global) {
                 return Ok(Mutex::new(State::new(None, term, Standing::There(other, Instant::now()))));
             }
-            said = standing::says(&words, &gateway.me().region.to_string());
+            said = standing::says(&words, &manager.me().region.to_string());
         }
-        let positions = gateway.rows_behind(self.id.positions_key(), found.shard).await?;
+        let positions = manager.rows_behind(self.id.positions_key(), found.shard).await?;
         let group = Group::of_rows(&found.stored, &positions, Instant::now());
         if group.is_none() && !found.stored.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
@@ -216,7 +216,7 @@ impl Asked<'_> {
         let mut state = State::new(group, term, Standing::Here);
         state.work = work;
         if let Some(group) = &mut state.group {
-            let (now, last) = (gateway.now(), |partition| self.last_stored(partition));
+            let (now, last) = (manager.now(), |partition| self.last_stored(partition));
             group.hear_regions(&said, Moment { now, last: &last });
             self.follow_growth(group);
             group.resume(self.partitions, now);
@@ -235,8 +235,8 @@ impl Asked<'_> {
     async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<Work>, ApiError> {
         let Some(settings) = group.queue.clone() else { return Ok(None) };
         let begins = (settings, group.term, group.start.clone());
-        let mut queue = self.gateway.restore_queue(begins, &self.id, shard, &self.coordinator.memory).await?;
-        if shard != self.gateway.shard_of_group(&self.id) {
+        let mut queue = restore_queue(self.manager, begins, &self.id, shard, &self.coordinator.memory).await?;
+        if shard != self.manager.shard_of_group(&self.id) {
             queue.keep_all();
         }
         Ok(Some(Work::new(queue)))
@@ -263,7 +263,7 @@ impl Asked<'_> {
 
     fn follow_growth(&self, group: &mut Group) {
         if !self.grown_from.is_empty() {
-            group.follow_growth(self.partitions, &self.grown_from, self.gateway.clock().now());
+            group.follow_growth(self.partitions, &self.grown_from, self.manager.clock().now());
         }
     }
 
@@ -271,9 +271,9 @@ impl Asked<'_> {
     fn watch_colocation(&self, group: &mut Group) {
         if group.members.len() > 1 && group.colocation.oldest().is_some() && !group.colocation.is_watched {
             group.colocation.is_watched = true;
-            let gateway = self.gateway.on_behalf_of(Caller::Nobody).with_incoming(None);
+            let manager = self.manager.as_node();
             tokio::spawn(colocation::watch(
-                gateway,
+                manager,
                 self.coordinator.clone(),
                 self.cell.clone(),
                 self.id.clone(),
@@ -298,7 +298,7 @@ impl Asked<'_> {
     ) -> Result<(&'a mut Group, bool), ApiError> {
         let is_global = scope == v1::GroupScope::Global;
         let existed = state.group.is_some();
-        let (term, now) = (state.term + 1, self.gateway.clock().now());
+        let (term, now) = (state.term + 1, self.manager.clock().now());
         let group = state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start.clone()));
         self.follow_growth(group);
         if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
@@ -345,7 +345,7 @@ impl Asked<'_> {
             return Err(ApiError::new(Reason::Overloaded, message).with("limit", MEMBERS));
         }
         let is_global = group.is_global;
-        let (now, last) = (self.gateway.now(), |partition| self.last_stored(partition));
+        let (now, last) = (self.manager.now(), |partition| self.last_stored(partition));
         let heard = group.hear(sign, self.partitions, Moment { now, last: &last }).map_err(|fenced| {
             let message = format!(
                 "this member was fenced by another process with the same instance id ({}); to run both \
@@ -377,7 +377,7 @@ impl Asked<'_> {
         };
         let must_answer = known == 0 || leaves || is_new;
         let until = tokio::time::Instant::now() + if is_global { wait.min(GLOBAL_WAIT) } else { wait };
-        let mut catalog = self.gateway.catalog().changed();
+        let mut catalog = self.manager.catalog().changed();
         loop {
             // Before it is looked at: what comes after wakes.
             changed.borrow_and_update();
@@ -412,7 +412,7 @@ impl Asked<'_> {
 
     /// Whether the stream has grown since the request came. The member's subscription then waits for its next heartbeat.
     fn has_grown(&self) -> bool {
-        let catalog = self.gateway.catalog().state();
+        let catalog = self.manager.catalog().state();
         catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partitions)
     }
 
@@ -478,7 +478,7 @@ impl Asked<'_> {
         if let Standing::There(region, _) = standing
             && may_ask_on
         {
-            let word = self.gateway.group_seen_in(region, &self.id).await.filter(|word| word.is_active);
+            let word = self.manager.group_seen_in(region, &self.id).await.filter(|word| word.is_active);
             group = match (word, group) {
                 (Some(word), _) => Some(word.group),
                 (None, Some(group)) => Some(Box::pin(self.with_replicated_state(group)).await),
@@ -494,8 +494,8 @@ impl Asked<'_> {
 
     /// Adds the replicated settings and progress to what a standby region knows while the active one is unreachable.
     async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
-        let Ok(Some(found)) = self.gateway.find_group(&self.id).await else { return group };
-        let rows = self.gateway.rows_behind(self.id.positions_key(), found.shard).await.unwrap_or_default();
+        let Ok(Some(found)) = self.manager.find_group(&self.id).await else { return group };
+        let rows = self.manager.rows_behind(self.id.positions_key(), found.shard).await.unwrap_or_default();
         let Some(stored) = Group::of_rows(&found.stored, &rows, Instant::now()) else { return group };
         let group = v1::Group {
             cursor: stored.cursor(|_| true).to_bytes().into(),
@@ -506,7 +506,7 @@ impl Asked<'_> {
             ..group
         };
         match self.load_queue(&stored, found.shard).await {
-            Ok(Some(work)) => with_work(group, &work.queue, self.gateway),
+            Ok(Some(work)) => with_work(group, &work.queue, self.manager),
             _ => v1::Group { queue: found.stored.queue, ..group },
         }
     }
@@ -520,7 +520,7 @@ impl Asked<'_> {
         let group = state.group.as_ref().ok_or_else(|| not_found(&self.id))?;
         let work = state.work.as_ref().ok_or_else(|| is_no_queue(&self.id))?;
         Ok(Desk {
-            gateway: self.gateway.on_behalf_of(Caller::Nobody).with_incoming(None),
+            manager: self.manager.as_node(),
             coordinator: self.coordinator.clone(),
             cell: self.cell.clone(),
             id: self.id.clone(),
@@ -535,7 +535,7 @@ impl Asked<'_> {
         let settings = complete(asked.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
         let is_new = self.state()?.group.is_none();
         let start =
-            if is_new { Box::pin(self.gateway.queue_start(&self.start)).await? } else { self.start.clone() };
+            if is_new { Box::pin(self.manager.queue_start(&self.start)).await? } else { self.start.clone() };
         let (existed, ticket) = {
             let mut guard = self.state()?;
             let state = &mut *guard;
@@ -591,7 +591,7 @@ impl Asked<'_> {
         });
         let shown = v1::Group {
             scope: if group.is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }.into(),
-            active_region: self.gateway.me().region.to_string(),
+            active_region: self.manager.me().region.to_string(),
             members: members.collect(),
             partitions: partitions.collect(),
             cursor: group.cursor(|_| true).to_bytes().into(),
@@ -603,7 +603,7 @@ impl Asked<'_> {
             ..v1::Group::default()
         };
         Some(match &state.work {
-            Some(work) => with_work(shown, &work.queue, self.gateway),
+            Some(work) => with_work(shown, &work.queue, self.manager),
             None => shown,
         })
     }
@@ -656,7 +656,7 @@ impl Asked<'_> {
     async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
         let moves_queue = !dry_run && self.state()?.work.is_some();
         let start = if moves_queue {
-            Box::pin(self.gateway.queue_start(&self.start)).await?
+            Box::pin(self.manager.queue_start(&self.start)).await?
         } else {
             self.start.clone()
         };
@@ -731,7 +731,7 @@ impl Asked<'_> {
         let mut keys = Vec::new();
         let id = &self.id;
         for prefix in [id.positions_key(), id.settled_key(), id.jobs_key(), id.letters_key()] {
-            let rows = self.gateway.rows_behind(prefix, shard).await?;
+            let rows = self.manager.rows_behind(prefix, shard).await?;
             keys.extend(rows.into_iter().filter(|row| !row.value.is_empty()).map(|row| row.key));
         }
         Ok(keys)
@@ -739,7 +739,7 @@ impl Asked<'_> {
 }
 
 /// What a work queue has besides, and in place of what a group has.
-fn with_work(group: v1::Group, queue: &Queue, gateway: &Gateway) -> v1::Group {
+fn with_work(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::members(queue, group.scope() == v1::GroupScope::Global);
     // The node that asked counts these off the lag.
     let settled = queue.settled_behind().into_iter().map(|(partition, events)| v1::GroupPartition {
@@ -752,8 +752,8 @@ fn with_work(group: v1::Group, queue: &Queue, gateway: &Gateway) -> v1::Group {
         partitions: settled.collect(),
         cursor: queue.next_offsets().to_bytes().into(),
         queue: Some(queue.settings.to_message()),
-        queue_counts: Some(queue.counts(|stream| gateway.catalog().state().is_deleted(stream))),
-        queue_idle_ms: millis(queue.idle_time(gateway.now())),
+        queue_counts: Some(queue.counts(|stream| manager.catalog().state().is_deleted(stream))),
+        queue_idle_ms: millis(queue.idle_time(manager.now())),
         ..group
     }
 }

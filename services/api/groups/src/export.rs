@@ -20,33 +20,34 @@ use v1::group_state_page::Part;
 
 use super::find::Found;
 use super::refusals::not_found;
-use crate::gateway::Gateway;
-use crate::region::kept_rows::Wanted;
-use crate::region::lane_read::{LaneBatch, damaged};
+use crate::manager::GroupManager;
+use meridian_reads::kept_rows::Wanted;
+use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::anywhere::read_anywhere;
 
 /// Rows of a queue per page. A row of settled events expands to 60 KiB at most.
 const PAGE_ROWS: usize = 50;
 /// Bytes of a dead-letter stream per page.
 const PAGE_BYTES: usize = 256 << 10;
 
-impl Gateway {
+
     /// One page of the state of the group that `region` has under this name.
-    pub(super) async fn export_group(
-        &self,
+    pub async fn export_group(
+        manager: &GroupManager,
         id: &GroupId,
         region: &RegionRow,
         page: v1::GroupStatePage,
     ) -> Result<v1::GetGroupStateResponse, ApiError> {
-        let Found { shard, stored } = self.find_in_copies(id, region).await?;
+        let Found { shard, stored } = find_in_copies(manager, id, region).await?;
         let (mut state, term, part) = (v1::GroupState::default(), stored.term, page.part());
         let start_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
         let next_page = if stored.queue.is_none() {
             let wanted = Wanted { prefix: id.positions_key(), after: None, limit: PARTITIONS as usize };
-            export::add_positions(&mut state, id, &stored, &self.rows_in_copy(shard, wanted).await?);
+            export::add_positions(&mut state, id, &stored, &rows_in_copy(manager, shard, wanted).await?);
             None
         } else if part == Part::DeadLetters {
-            let graves = self.graves_in_copy(id, shard, &stored).await?;
-            let next = self.export_letters(id, stored.created_ms, graves, &page, &mut state).await?;
+            let graves = graves_in_copy(manager, id, shard, &stored).await?;
+            let next = export_letters(manager, id, stored.created_ms, graves, &page, &mut state).await?;
             Some(next.unwrap_or_else(|| start_of(Part::Jobs)))
         } else {
             let prefix = if part == Part::Jobs { id.jobs_key() } else { id.settled_key() };
@@ -54,7 +55,7 @@ impl Gateway {
             if part != Part::Jobs && after.is_none() {
                 state.handled = export::skipped_at_start(&stored);
             }
-            let rows = self.rows_in_copy(shard, Wanted { prefix, after, limit: PAGE_ROWS }).await?;
+            let rows = rows_in_copy(manager, shard, Wanted { prefix, after, limit: PAGE_ROWS }).await?;
             for row in &rows {
                 match part {
                     Part::Jobs => state.jobs.extend(export::jobs(term, row).unwrap_or_default()),
@@ -71,11 +72,11 @@ impl Gateway {
         Ok(v1::GetGroupStateResponse { state: Some(state), next_page })
     }
 
-    async fn find_in_copies(&self, id: &GroupId, region: &RegionRow) -> Result<Found, ApiError> {
+    async fn find_in_copies(manager: &GroupManager, id: &GroupId, region: &RegionRow) -> Result<Found, ApiError> {
         let no = shard_of_group(id.tenant, &id.name, region.shards);
         let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no }).collect();
         let wanted = Wanted { prefix: id.group_key(), after: None, limit: 1 };
-        let rows = self.kept_rows(shards.clone(), &wanted).await?;
+        let rows = manager.reads().kept_rows(shards.clone(), &wanted).await?;
         let silent = shards.into_iter().find(|shard| rows.iter().all(|(heard, _)| heard != shard));
         let found = rows.into_iter().filter_map(|(shard, rows)| {
             let stored = read_group(&rows.first()?.value)?;
@@ -83,31 +84,31 @@ impl Gateway {
         });
         match (found.max_by_key(Found::rank), silent) {
             (Some(found), _) if !found.stored.deleted => Ok(found),
-            (None, Some(shard)) => Err(self.shard_unreachable(shard)),
+            (None, Some(shard)) => Err(manager.reads().shard_unreachable(shard)),
             _ => Err(not_found(id)),
         }
     }
 
-    async fn rows_in_copy(&self, shard: ShardId, wanted: Wanted) -> Result<Vec<KeptRow>, ApiError> {
-        let rows = self.kept_rows([shard], &wanted).await?.pop();
-        rows.map(|(_, rows)| rows).ok_or_else(|| self.shard_unreachable(shard))
+    async fn rows_in_copy(manager: &GroupManager, shard: ShardId, wanted: Wanted) -> Result<Vec<KeptRow>, ApiError> {
+        let rows = manager.reads().kept_rows([shard], &wanted).await?.pop();
+        rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable(shard))
     }
 
     /// Returns the queue's record for each stream that holds its dead letters, in stream order.
     async fn graves_in_copy(
-        &self,
+        manager: &GroupManager,
         id: &GroupId,
         shard: ShardId,
         stored: &v1::StoredGroup,
     ) -> Result<Vec<Grave>, ApiError> {
         let rows =
-            self.rows_in_copy(shard, Wanted { prefix: id.letters_key(), after: None, limit: 1 }).await?;
+            rows_in_copy(manager, shard, Wanted { prefix: id.letters_key(), after: None, limit: 1 }).await?;
         let settings = Settings::of(&stored.queue.clone().unwrap_or_default());
-        let mut restoring = Restoring::new((settings, stored.term, Cursor::start(id.stream)), id, self.now());
+        let mut restoring = Restoring::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
         rows.iter().for_each(|row| restoring.take(row));
         let queue = restoring.finish();
         let mut graves: Vec<Grave> = queue.graves().into_iter().map(|stream| queue.grave(stream)).collect();
-        graves.retain(|grave| grave.dead > 0 && self.catalog().state().stream(grave.driven.stream).is_some());
+        graves.retain(|grave| grave.dead > 0 && manager.catalog().state().stream(grave.driven.stream).is_some());
         // Rows of early releases do not name their lanes.
         graves.iter_mut().for_each(|grave| grave.end.advance(shard.origin, Partition(0), Offset::ZERO));
         Ok(graves)
@@ -115,7 +116,7 @@ impl Gateway {
 
     /// Adds the next dead letters to `state`. Returns the next page, or `None` after the last letter.
     async fn export_letters(
-        &self,
+        manager: &GroupManager,
         id: &GroupId,
         created_ms: u64,
         graves: Vec<Grave>,
@@ -132,22 +133,22 @@ impl Gateway {
         for (lane, grave) in lanes {
             let first = grave.driven.next(lane.origin, lane.partition);
             let from = if Some(lane) == resume { first.max(Offset(page.letter_offset)) } else { first };
-            let (batches, _) = self.read_anywhere(lane, from, PAGE_BYTES).await?;
+            let (batches, _) = read_anywhere(manager.reads(), lane, from, PAGE_BYTES).await?;
             let Some(next) = batches.last().map(LaneBatch::next).filter(|next| *next > from) else {
                 continue;
             };
-            let _opened = self.budgets().opened.acquire(BATCH_BYTES as u64).await;
+            let _opened = manager.gateway().budgets().opened.acquire(BATCH_BYTES as u64).await;
             let (id, grave) = (id.clone(), grave.clone());
             let jobs = tokio::task::spawn_blocking(move || {
                 dead_jobs(&id, created_ms, &grave, (lane, from), batches)
             });
-            state.jobs = jobs.await.map_err(|_| self.not_ready())??;
+            state.jobs = jobs.await.map_err(|_| manager.not_ready())??;
             let (letter_lane, letter_offset) = (Some(lane.into()), next.0);
             return Ok(Some(v1::GroupStatePage { letter_lane, letter_offset, ..page.clone() }));
         }
         Ok(None)
     }
-}
+
 
 /// The queue's own letters in these batches. Other queues, and a deleted queue of the same name, may share the stream.
 fn dead_jobs(

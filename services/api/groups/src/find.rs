@@ -14,8 +14,10 @@ use meridian_wire::{ApiError, v1};
 
 use super::ask::Words;
 use super::refusals::not_leader;
-use crate::gateway::Gateway;
-use crate::region::kept_rows::{ByShard, Wanted};
+use crate::manager::GroupManager;
+use meridian_reads::kept_rows::{ByShard, Wanted};
+use meridian_metadata::catalog::RegionRow;
+use super::refusals::invalid;
 
 /// So many of a queue's rows fit into a message in any case.
 const ROWS_AT_ONCE: usize = 100;
@@ -66,9 +68,9 @@ fn found_in(rows: ByShard) -> impl Iterator<Item = Found> {
     })
 }
 
-impl Gateway {
+impl GroupManager {
     /// This region's shard whose log keeps a group.
-    pub(crate) fn shard_of_group(&self, id: &GroupId) -> ShardId {
+    pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
         let home = self.host().home();
         let shards = self.catalog().state().region(home.region).map_or(1, |row| row.shards);
         ShardId { origin: home, no: shard_of_group(id.tenant, &id.name, shards) }
@@ -79,11 +81,11 @@ impl Gateway {
     /// # Errors
     /// SHARD_UNREACHABLE: it is not found where there is an answer, and a log that may have it gives none. It must not begin anew then.
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<Found>, ApiError> {
-        let own = self.kept_here(vec![self.shard_of_group(id)], row_of(id)).await?;
+        let own = self.reads().kept_here(vec![self.shard_of_group(id)], row_of(id)).await?;
         let (others, silent) = self.find_in_other_logs(id).await?;
         let found = found_in(own).chain(others).max_by_key(Found::rank);
         match silent {
-            Some(silent) if found.is_none() => Err(self.shard_unreachable(silent)),
+            Some(silent) if found.is_none() => Err(self.reads().shard_unreachable(silent)),
             _ => Ok(found),
         }
     }
@@ -97,7 +99,7 @@ impl Gateway {
     /// The latest row that each other region has replicated under this group's name, whatever its scope.
     pub(super) async fn namesakes(&self, id: &GroupId) -> Result<BTreeMap<RegionId, Found>, ApiError> {
         let home = self.host().home().region;
-        let rows = self.kept_rows(self.other_logs(id), &row_of(id)).await?;
+        let rows = self.reads().kept_rows(self.other_logs(id), &row_of(id)).await?;
         let mut found: Vec<Found> = found_in(rows).filter(|row| row.shard.origin.region != home).collect();
         found.sort_by_key(Found::rank);
         Ok(found.into_iter().map(|row| (row.shard.origin.region, row)).collect())
@@ -117,7 +119,7 @@ impl Gateway {
     /// The group as other logs than its coordinator's have it, and one that may have it and does not answer.
     async fn find_in_other_logs(&self, id: &GroupId) -> Result<(Vec<Found>, Option<ShardId>), ApiError> {
         let (others, home) = (self.other_logs(id), self.host().home().region);
-        let rows = self.kept_rows(others.clone(), &row_of(id)).await?;
+        let rows = self.reads().kept_rows(others.clone(), &row_of(id)).await?;
         let heard: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
         // Of a region that is new here nobody has a copy yet.
         let is_silent =
@@ -142,12 +144,12 @@ impl Gateway {
         loop {
             let wanted = Wanted { prefix: prefix.clone(), after, limit: ROWS_AT_ONCE };
             let part = if shard.origin == self.host().home() {
-                self.kept_here(vec![shard], wanted).await?
+                self.reads().kept_here(vec![shard], wanted).await?
             } else {
-                self.kept_rows([shard], &wanted).await?
+                self.reads().kept_rows([shard], &wanted).await?
             };
             if part.is_empty() {
-                return Err(self.shard_unreachable(shard));
+                return Err(self.reads().shard_unreachable(shard));
             }
             let before = rows.len();
             rows.extend(part.into_iter().flat_map(|(_, rows)| rows));
@@ -161,8 +163,20 @@ impl Gateway {
     /// The rows of a group's positions, as far as somebody can tell them now.
     pub(crate) async fn positions_of(&self, id: &GroupId, shard: ShardId) -> Result<Vec<KeptRow>, ApiError> {
         let wanted = Wanted { prefix: id.positions_key(), after: None, limit: PARTITIONS as usize };
-        Ok(self.kept_rows([shard], &wanted).await?.into_iter().flat_map(|(_, rows)| rows).collect())
+        Ok(self.reads().kept_rows([shard], &wanted).await?.into_iter().flat_map(|(_, rows)| rows).collect())
     }
+
+    /// The region of this name; with an empty name, this node's.
+    pub fn region_or_own(&self, name: &str) -> Result<std::sync::Arc<RegionRow>, ApiError> {
+        let (state, home) = (self.catalog().state(), self.host().home().region);
+        let is_meant =
+            |row: &RegionRow| if name.is_empty() { row.id == home } else { row.name.as_str() == name };
+        let region = state.regions().find(|row| is_meant(row)).cloned();
+        region.ok_or_else(|| {
+            invalid(format!("region {name:?} does not exist; `meridian lag` lists the regions"))
+        })
+    }
+
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use tokio::time::MissedTickBehavior;
 
 use super::find::until_applied;
 use super::refusals::{not_kept, not_leader};
-use crate::gateway::Gateway;
-use crate::region::kept_rows::Wanted;
+use crate::manager::GroupManager;
+use meridian_reads::kept_rows::Wanted;
 
 /// How often the rows are counted of the shards that this node leads.
 const COUNT_EVERY: Duration = Duration::from_secs(3600);
@@ -22,42 +22,42 @@ const ROWS_AT_ONCE: usize = 500;
 /// Groups of which other logs are asked at once.
 const ASKS: usize = 16;
 
-impl Gateway {
+
     /// Does so for ever.
-    pub async fn keep_logs_of_groups_short(self) {
+    pub async fn keep_logs_of_groups_short(manager: GroupManager) {
         let mut counts = tokio::time::interval(COUNT_EVERY);
         counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             counts.tick().await;
-            let home = self.host().home();
-            for shard in self.host().all() {
+            let home = manager.host().home();
+            for shard in manager.host().all() {
                 if shard.id.origin != home || shard.progress().leads.is_none() {
                     continue;
                 }
-                if let Err(error) = Box::pin(self.forget_rows(shard.id)).await {
+                if let Err(error) = Box::pin(forget_rows(&manager, shard.id)).await {
                     tracing::debug!(shard = %shard.id, %error, "failed to remove the stored state of deleted groups; will retry");
                 }
             }
         }
     }
 
-    async fn forget_rows(&self, shard: ShardId) -> Result<(), ApiError> {
-        let Route::Here(leader) = self.region().route(shard) else { return Err(not_leader()) };
+    async fn forget_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+        let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
         until_applied(&leader).await?;
         // Whatever is written from now on stays.
         let through = leader.progress().applied;
-        let census = self.count_rows(shard).await?;
+        let census = count_rows(manager, shard).await?;
         if !census.is_worth_it() {
             return Ok(());
         }
-        let coordinator = self.coordinators().of(&leader).ok_or_else(not_leader)?;
+        let coordinator = manager.coordinators().of(&leader).ok_or_else(not_leader)?;
         let keeper = &coordinator.keeper;
         let mut after = None;
         loop {
             let again = keeper.keep_again();
             again.until_readable().await.map_err(not_kept)?;
             until_applied(&leader).await?;
-            let mut rows = self.rows_after(shard, after).await?;
+            let mut rows = rows_after(manager, shard, after).await?;
             after = next_of(&rows);
             rows.retain(|row| census.stays(row));
             keeper.until_kept(again.keep(rows)).await.map_err(not_kept)?;
@@ -71,10 +71,10 @@ impl Gateway {
         Ok(())
     }
 
-    async fn count_rows(&self, shard: ShardId) -> Result<Census, ApiError> {
-        let (state, mut census, mut after) = (self.catalog().state(), Census::default(), None);
+    async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<Census, ApiError> {
+        let (state, mut census, mut after) = (manager.catalog().state(), Census::default(), None);
         loop {
-            let rows = self.rows_after(shard, after).await?;
+            let rows = rows_after(manager, shard, after).await?;
             rows.iter().for_each(|row| census.add(row, |stream| state.is_deleted(stream)));
             after = next_of(&rows);
             if after.is_none() {
@@ -82,7 +82,7 @@ impl Gateway {
             }
         }
         let asked = futures::stream::iter(census.deleted()).map(|id| async move {
-            let is_known = self.is_in_other_logs(&id).await?;
+            let is_known = manager.is_in_other_logs(&id).await?;
             Ok::<_, ApiError>((!is_known).then_some(id))
         });
         let forgotten: Vec<_> = asked.buffer_unordered(ASKS).try_collect().await?;
@@ -91,12 +91,12 @@ impl Gateway {
     }
 
     /// The next rows of a shard that this node leads.
-    async fn rows_after(&self, shard: ShardId, after: Option<Vec<u8>>) -> Result<Vec<KeptRow>, ApiError> {
+    async fn rows_after(manager: &GroupManager, shard: ShardId, after: Option<Vec<u8>>) -> Result<Vec<KeptRow>, ApiError> {
         let wanted = Wanted { prefix: Vec::new(), after, limit: ROWS_AT_ONCE };
-        let rows = self.kept_here(vec![shard], wanted).await?;
+        let rows = manager.reads().kept_here(vec![shard], wanted).await?;
         Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
     }
-}
+
 
 /// Behind which key the next rows are; none: these were the last.
 fn next_of(rows: &[KeptRow]) -> Option<Vec<u8>> {

@@ -20,8 +20,9 @@ use v1::group_start::From;
 use super::find::Found;
 use super::lag::moved;
 use super::refusals::{group_name, invalid};
-use crate::gateway::Gateway;
-use crate::region::kept_rows::Wanted;
+use crate::manager::GroupManager;
+use meridian_reads::kept_rows::Wanted;
+use meridian_gateway::subscribe::latest::latest;
 
 /// The longest name that a member has of itself, of its instance or its host.
 const NAME_BYTES: usize = 255;
@@ -37,23 +38,23 @@ const ROWS: usize = 200;
 const READS: usize = 16;
 
 /// Implements GroupService.
-pub(crate) struct Groups(pub Gateway);
+pub struct Groups(pub GroupManager);
 
 /// A group of a stream that the caller may read.
-pub(super) struct Named {
+pub struct Named {
     pub id: GroupId,
     pub row: Arc<StreamRow>,
 }
 
-pub(super) fn unexpected(answer: &Answer) -> ApiError {
+pub fn unexpected(answer: &Answer) -> ApiError {
     ApiError::new(Reason::Internal, format!("unexpected response from the group coordinator: {answer:?}"))
 }
 
 impl Groups {
-    pub(super) async fn named(&self, stream: Option<&v1::StreamRef>, group: &str) -> Result<Named, ApiError> {
+    pub async fn named(&self, stream: Option<&v1::StreamRef>, group: &str) -> Result<Named, ApiError> {
         let name = group_name(group)?;
-        let (Principal { tenant, tenant_name }, row) = self.0.stream(stream).await?;
-        self.0.may(&Resource::Group(tenant_name, row.name.clone(), name.clone()))?;
+        let (Principal { tenant, tenant_name }, row) = self.0.gateway().stream(stream).await?;
+        self.0.gateway().may(&Resource::Group(tenant_name, row.name.clone(), name.clone()))?;
         Ok(Named { id: GroupId { tenant, name: name.into(), stream: row.id }, row })
     }
 
@@ -65,11 +66,11 @@ impl Groups {
     ) -> Result<Vec<u8>, ApiError> {
         let cursor = match start.and_then(|start| start.from.as_ref()) {
             None | Some(From::Earliest(_)) => return Ok(Vec::new()),
-            Some(From::Latest(_)) => self.0.latest(row).await?,
+            Some(From::Latest(_)) => latest(self.0.gateway(), row).await?,
             Some(From::TimeMs(time)) => {
-                let shards = self.0.shards_of_stream(row);
+                let shards = self.0.reads().shards_of_stream(row);
                 let mut cursor = Cursor::start(row.id);
-                for extent in self.0.extents(row.id, shards, Some(Timestamp(*time))).await? {
+                for extent in self.0.reads().extents(row.id, shards, Some(Timestamp(*time))).await? {
                     cursor.set(extent.lane.origin, extent.lane.partition, extent.at);
                 }
                 cursor
@@ -111,12 +112,12 @@ impl Groups {
         let is_first = request.generation == 0 && !request.leaves;
         let start = if is_first { self.start(&row, request.start.as_ref()).await? } else { Vec::new() };
         if is_first {
-            self.0.require_feature_level(GROUPS).await?;
+            self.0.gateway().require_feature_level(GROUPS).await?;
         }
         let answer = match self.0.ask_group(&id, start, Ask::Heartbeat(request.clone())).await {
             Err(error) if error.reason == Reason::GroupNotFound => {
                 let start = self.start(&row, request.start.as_ref()).await?;
-                self.0.require_feature_level(GROUPS).await?;
+                self.0.gateway().require_feature_level(GROUPS).await?;
                 let first = v1::HeartbeatRequest { generation: 0, ..request };
                 self.0.ask_group(&id, start, Ask::Heartbeat(first)).await?
             }
@@ -145,7 +146,7 @@ impl Groups {
             });
         }
         cursor_of(&row, &request.cursor)?;
-        self.0.check_room(self.0.shard_of_group(&id))?;
+        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
         match self.0.ask_group(&id, Vec::new(), Ask::Commit(request)).await? {
             Answer::Commit(answer) => Ok(answer),
             other => Err(unexpected(&other)),
@@ -156,7 +157,7 @@ impl Groups {
         self.0.check_ready()?;
         let Named { id, row } = self.named(request.stream.as_ref(), &request.group).await?;
         let start = self.start(&row, request.start.as_ref()).await?;
-        self.0.raise_feature_level(GROUPS).await?;
+        self.0.gateway().raise_feature_level(GROUPS).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
         match self.0.ask_group(&id, start, Ask::Create(request)).await? {
             Answer::Group(answer) => {
@@ -184,10 +185,10 @@ impl Groups {
             return Ok(v1::UpdateGroupResponse { changed: false });
         }
         if protection == Some(true) {
-            self.0.raise_feature_level(DELETION_PROTECTION).await?;
+            self.0.gateway().raise_feature_level(DELETION_PROTECTION).await?;
         }
         if changes_scope && request.scope() == v1::GroupScope::Global {
-            self.0.raise_feature_level(GROUP_SCOPE_CHANGES).await?;
+            self.0.gateway().raise_feature_level(GROUP_SCOPE_CHANGES).await?;
         }
         match self.0.ask_group(&id, Vec::new(), Ask::Update(request)).await? {
             Answer::Updated(answer) => {
@@ -238,10 +239,10 @@ impl Groups {
     async fn list(&self, request: &v1::ListGroupsRequest) -> Result<v1::ListGroupsResponse, ApiError> {
         self.0.check_ready()?;
         let stream = request.stream.clone().unwrap_or_default();
-        let principal = self.0.admit(&stream.tenant)?;
+        let principal = self.0.gateway().admit(&stream.tenant)?;
         let only = match stream.stream.as_str() {
             "" => None,
-            _ => Some(self.0.stream(request.stream.as_ref()).await?.1.id),
+            _ => Some(self.0.gateway().stream(request.stream.as_ref()).await?.1.id),
         };
         let after = match request.page_token.as_str() {
             "" => None,
@@ -265,7 +266,7 @@ impl Groups {
             Some(name) => groups_named(principal.tenant, name.as_str()),
         };
         let wanted = Wanted { prefix, after, limit: ROWS };
-        let rows = Box::pin(self.0.confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &wanted)).await?;
+        let rows = Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &wanted)).await?;
         // Behind the last row of a shard that has more, nothing is known.
         let known_to = rows
             .iter()
@@ -293,7 +294,7 @@ impl Groups {
             };
             let Some(row) = state.stream(id.stream).filter(|_| !found.stored.deleted) else { continue };
             let Ok(name) = StreamName::new(id.name.as_str()) else { continue };
-            if !self.0.sees(&Resource::Group(principal.tenant_name.clone(), row.name.clone(), name)) {
+            if !self.0.gateway().sees(&Resource::Group(principal.tenant_name.clone(), row.name.clone(), name)) {
                 continue;
             }
             if listed.len() == size {
@@ -410,55 +411,55 @@ impl v1::group_service_server::GroupService for Groups {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-        self.0.answer(self.hear(request.into_inner()).await)
+        self.0.gateway().answer(self.hear(request.into_inner()).await)
     }
 
     async fn commit(
         &self,
         request: Request<v1::CommitRequest>,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        self.0.answer(self.keep(request.into_inner()).await)
+        self.0.gateway().answer(self.keep(request.into_inner()).await)
     }
 
     async fn create_group(
         &self,
         request: Request<v1::CreateGroupRequest>,
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
-        self.0.answer(self.create(request.into_inner()).await)
+        self.0.gateway().answer(self.create(request.into_inner()).await)
     }
 
     async fn update_group(
         &self,
         request: Request<v1::UpdateGroupRequest>,
     ) -> Result<Response<v1::UpdateGroupResponse>, Status> {
-        self.0.answer(self.update(request.into_inner()).await)
+        self.0.gateway().answer(self.update(request.into_inner()).await)
     }
 
     async fn get_group(
         &self,
         request: Request<v1::GetGroupRequest>,
     ) -> Result<Response<v1::GetGroupResponse>, Status> {
-        self.0.answer(self.get(request.into_inner()).await)
+        self.0.gateway().answer(self.get(request.into_inner()).await)
     }
 
     async fn list_groups(
         &self,
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
-        self.0.answer(self.list(request.get_ref()).await)
+        self.0.gateway().answer(self.list(request.get_ref()).await)
     }
 
     async fn reset_group(
         &self,
         request: Request<v1::ResetGroupRequest>,
     ) -> Result<Response<v1::ResetGroupResponse>, Status> {
-        self.0.answer(self.reset(request.into_inner()).await)
+        self.0.gateway().answer(self.reset(request.into_inner()).await)
     }
 
     async fn delete_group(
         &self,
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
-        self.0.answer(self.delete(request.into_inner()).await)
+        self.0.gateway().answer(self.delete(request.into_inner()).await)
     }
 }

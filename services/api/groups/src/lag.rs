@@ -8,10 +8,11 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::gateway::Gateway;
-use crate::region::elsewhere::Holding;
-use crate::region::extents::Extent;
-use crate::region::lane_read::{LaneBatch, read_with_room};
+use crate::manager::GroupManager;
+use meridian_reads::elsewhere::Holding;
+use meridian_reads::extents::Extent;
+use meridian_reads::lane_read::{LaneBatch, read_with_room};
+use meridian_reads::anywhere::read_anywhere;
 
 /// Lanes whose next event is looked at at once.
 const LOOKS: usize = 16;
@@ -21,9 +22,9 @@ const HIDDEN_READS: usize = 16;
 /// Timeout for asking other regions which events they hold.
 const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Gateway {
+impl GroupManager {
     /// The lag of each partition, and of all.
-    pub(crate) async fn group_lag(
+    pub async fn group_lag(
         &self,
         row: &StreamRow,
         cursor: &Cursor,
@@ -43,7 +44,7 @@ impl Gateway {
         }
         let now = self.clock().now();
         let ages = futures::stream::iter(behind).map(|(lane, next)| async move {
-            let stored = match self.find_frame(lane, next).await {
+            let stored = match self.gateway().find_frame(lane, next).await {
                 Ok(Some((_, hlc))) => Some(hlc.time()),
                 Ok(None) => Some(self.dropped_before(row).unwrap_or(now)),
                 Err(_) => None,
@@ -67,7 +68,7 @@ impl Gateway {
     /// The time before which this region's dropped events were stored. Unknown if it also limits the stream's size.
     fn dropped_before(&self, row: &StreamRow) -> Option<Timestamp> {
         let keeping = self.catalog().state().keeping(row.id, self.host().home().region);
-        self.kept_since(row.id).filter(|_| keeping.bytes.is_none())
+        self.reads().kept_since(row.id).filter(|_| keeping.bytes.is_none())
     }
 
     /// Readable range of each lane for these cursors: this region's mirror, plus earlier events that only other regions still hold.
@@ -76,26 +77,26 @@ impl Gateway {
         row: &StreamRow,
         cursors: &[&Cursor],
     ) -> Result<Vec<Extent>, ApiError> {
-        let (stream, shards) = (row.id, self.shards_of_stream(row));
-        let mut extents = self.extents(stream, shards.clone(), None).await?;
+        let (stream, shards) = (row.id, self.reads().shards_of_stream(row));
+        let mut extents = self.reads().extents(stream, shards.clone(), None).await?;
         let is_behind = |extent: &Extent| {
             let first =
                 cursors.iter().map(|cursor| cursor.next(extent.lane.origin, extent.lane.partition)).min();
             first
-                .is_some_and(|first| first < extent.start && self.first_untrimmed(extent.lane) < extent.start)
+                .is_some_and(|first| first < extent.start && self.reads().first_untrimmed(extent.lane) < extent.start)
         };
         if !extents.iter().any(is_behind) {
             return Ok(extents);
         }
         // The task outlives the timeout, so that unreachable nodes are noted and the next caller does not wait for them.
-        let gateway = self.clone();
-        let asked = tokio::spawn(async move { gateway.held_elsewhere(stream, &shards, None).await });
+        let manager = self.clone();
+        let asked = tokio::spawn(async move { manager.reads().held_elsewhere(stream, &shards, None).await });
         let Ok(Ok(held)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, asked).await else {
             return Ok(extents);
         };
         for extent in &mut extents {
             if let Some(holdings) = held.get(&extent.lane) {
-                let untrimmed = self.first_untrimmed(extent.lane);
+                let untrimmed = self.reads().first_untrimmed(extent.lane);
                 extend_back(extent, holdings, untrimmed);
             }
         }
@@ -104,7 +105,7 @@ impl Gateway {
 
     /// Nobody commits markers and aborted events, so those that come next are no lag.
     pub(super) async fn past_hidden(&self, extent: &Extent, mut next: Offset) -> Offset {
-        if !self.knows_transactions() {
+        if !self.gateway().knows_transactions() {
             return next;
         }
         // Mostly the very next one is an event.
@@ -112,8 +113,8 @@ impl Gateway {
             if next >= extent.stable {
                 break;
             }
-            let read = || self.read_anywhere(extent.lane, next, bytes);
-            let Ok((batches, ..)) = read_with_room(&self.budgets().delivery, bytes, read).await else {
+            let read = || read_anywhere(self.reads(), extent.lane, next, bytes);
+            let Ok((batches, ..)) = read_with_room(&self.gateway().budgets().delivery, bytes, read).await else {
                 break;
             };
             if batches.first().is_some_and(|batch| batch.base > next) {

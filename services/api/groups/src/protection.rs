@@ -13,9 +13,9 @@ use meridian_types::{RegionId, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::find::Found;
-use crate::gateway::Gateway;
-use crate::region::gather::SEEK_WITHIN;
-use crate::region::kept_rows::Wanted;
+use crate::manager::GroupManager;
+use meridian_reads::gather::SEEK_WITHIN;
+use meridian_reads::kept_rows::Wanted;
 
 /// Rows of groups that fit into one message.
 const PAGE_ROWS: usize = 200;
@@ -42,11 +42,11 @@ fn is_superseded(row: &Found, namesakes: &[Found]) -> bool {
     })
 }
 
-impl Gateway {
+
     /// # Errors
     /// CATALOG_REFUSED: a group or queue of the stream is protected. SHARD_UNREACHABLE: a log that may hold one cannot be read.
-    pub(crate) async fn check_no_protected_groups(&self, stream: &StreamRow) -> Result<(), ApiError> {
-        let catalog = self.catalog().state();
+    pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRow) -> Result<(), ApiError> {
+        let catalog = manager.catalog().state();
         // The catalog refuses to delete a stream that is protected itself.
         if catalog.feature_level() < DELETION_PROTECTION || stream.settings.deletion_protection {
             return Ok(());
@@ -55,7 +55,7 @@ impl Gateway {
         for region in catalog.regions() {
             shards.extend(region.origins().flat_map(|origin| region.shards_of(origin)));
         }
-        let reads: Vec<_> = shards.into_iter().map(|shard| self.groups_in_shard(stream, shard)).collect();
+        let reads: Vec<_> = shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
         let mut groups: BTreeMap<GroupId, Vec<Found>> = BTreeMap::new();
         for (id, found) in try_join_all(reads).await?.into_iter().flatten() {
             groups.entry(id).or_default().push(found);
@@ -68,7 +68,7 @@ impl Gateway {
                 if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
                     continue;
                 }
-                if region == self.host().home().region || !self.confirms_unprotected(id, region).await {
+                if region == manager.host().home().region || !confirms_unprotected(manager, id, region).await {
                     let remedy = how_to_unprotect(&catalog, id, row.stored.queue.is_some(), region);
                     let message = format!("cannot delete stream {}: its {remedy}", stream.name);
                     return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
@@ -80,20 +80,20 @@ impl Gateway {
 
     /// The rows that one shard has of a stream's groups.
     async fn groups_in_shard(
-        &self,
+        manager: &GroupManager,
         stream: &StreamRow,
         shard: ShardId,
     ) -> Result<Vec<(GroupId, Found)>, ApiError> {
         let mut wanted = Wanted { prefix: groups_of(stream.tenant), after: None, limit: PAGE_ROWS };
         let (mut groups, deadline) = (Vec::new(), Instant::now() + SEEK_WITHIN);
         loop {
-            let Some((_, rows)) = self.confirmed_rows([shard].into(), &wanted).await?.pop() else {
+            let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &wanted).await?.pop() else {
                 // The shards of a new region have no copy here yet.
-                if self.region().holders(shard).members.is_empty() {
+                if manager.region().holders(shard).members.is_empty() {
                     return Ok(groups);
                 }
                 if Instant::now() >= deadline {
-                    return Err(self.shard_unreachable(shard));
+                    return Err(manager.reads().shard_unreachable(shard));
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
@@ -108,9 +108,9 @@ impl Gateway {
     }
 
     /// Whether another region says that its group is deleted or no longer protected, which the copy of its log may not show yet.
-    async fn confirms_unprotected(&self, id: &GroupId, region: RegionId) -> bool {
-        let words = self.ask_regions(id, false).await;
+    async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
+        let words = manager.ask_regions(id, false).await;
         let Some((_, Ok(word))) = words.into_iter().find(|(asked, _)| *asked == region) else { return false };
         word.is_none_or(|word| word.is_active && !word.group.deletion_protection)
     }
-}
+

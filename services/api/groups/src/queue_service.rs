@@ -18,8 +18,10 @@ use v1::group_start::From;
 
 use super::group_service::{Groups, Named, unexpected};
 use super::refusals::{RETRY_AFTER, invalid};
-use crate::gateway::Gateway;
-use crate::gateway::quota_table::limit::FETCHING;
+use crate::manager::GroupManager;
+use meridian_gateway::gateway::quota_table::limit::FETCHING;
+use crate::queue::exposure::exposes_dead_letters;
+use meridian_gateway::quotas::counting::count_read;
 
 /// Events that are leased, or settled, at once.
 const EVENTS: usize = 1000;
@@ -31,7 +33,7 @@ const NAME_BYTES: usize = 255;
 const CALL_ID_BYTES: usize = 64;
 
 /// Implements QueueService.
-pub(crate) struct Queues(pub Gateway);
+pub struct Queues(pub GroupManager);
 
 impl Queues {
     async fn named(&self, stream: Option<&v1::StreamRef>, queue: &str) -> Result<Named, ApiError> {
@@ -63,7 +65,7 @@ impl Queues {
             default = old;
         }
         let settings = complete(asked, &row.name, &id.name).map_err(invalid)?;
-        if settings.dead_letters != default || self.0.exposes_dead_letters(&row, &default) {
+        if settings.dead_letters != default || exposes_dead_letters(&self.0, &row, &default) {
             self.may_publish(&row, &settings.dead_letters)?;
         }
         let from = match request.start_cursor.take() {
@@ -74,7 +76,7 @@ impl Queues {
             None => request.start_latest.then(|| From::Latest(v1::Latest {})),
         };
         let start = Groups(self.0.clone()).start(&row, Some(&v1::GroupStart { from })).await?;
-        self.0.raise_feature_level(GROUPS).await?;
+        self.0.gateway().raise_feature_level(GROUPS).await?;
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
         match self.0.ask_group(&id, start, Ask::PutQueue(request)).await? {
             Answer::PutQueue(answer) => Ok(answer),
@@ -122,7 +124,7 @@ impl Queues {
 
     /// Whoever chooses a stream for dead letters has the queue publish there.
     fn may_publish(&self, row: &StreamRow, stream: &str) -> Result<(), ApiError> {
-        let Some(principal) = self.0.principal() else { return Ok(()) };
+        let Some(principal) = self.0.gateway().principal() else { return Ok(()) };
         let state = self.0.catalog().state();
         let Some(tenant) = state.tenant(row.tenant) else { return Ok(()) };
         let name =
@@ -168,17 +170,17 @@ impl Queues {
         }
         let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
-        self.0.check_room(self.0.shard_of_group(&id))?;
-        self.0.require_feature_level(GROUPS).await?;
+        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
+        self.0.gateway().require_feature_level(GROUPS).await?;
         // A worker that is ready to wait for events waits for its quota as well.
         let (began, patience) = (Instant::now(), Duration::from_millis(request.wait_ms));
-        self.0.until_turn(id.tenant, FETCHING, patience).await?;
+        self.0.gateway().until_turn(id.tenant, FETCHING, patience).await?;
         request.wait_ms = request.wait_ms.saturating_sub(millis(began.elapsed()));
         match self.0.ask_group(&id, Vec::new(), Ask::Receive(request)).await? {
             Answer::Received(answer) => {
                 let events = answer.events.iter().filter_map(|leased| leased.event.as_ref());
                 let requests = u64::from(!answer.events.is_empty());
-                self.0.count_read((id.tenant, id.stream), events.map(bytes_of).sum(), requests);
+                count_read(self.0.gateway(), (id.tenant, id.stream), events.map(bytes_of).sum(), requests);
                 Ok(v1::ReceiveResponse { region: self.0.me().region.to_string(), ..answer })
             }
             other => Err(unexpected(&other)),
@@ -192,7 +194,7 @@ impl Queues {
         }
         let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, false)).await?;
-        self.0.check_room(self.0.shard_of_group(&id))?;
+        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
         match self.0.ask_group(&id, Vec::new(), Ask::Settle(request)).await? {
             Answer::Settled(answer) => Ok(answer),
             other => Err(unexpected(&other)),
@@ -218,7 +220,7 @@ impl Queues {
             )));
         }
         let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
-        self.0.check_room(self.0.shard_of_group(&id))?;
+        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
         match self.0.ask_group(&id, Vec::new(), Ask::Redrive(request)).await? {
             Answer::Redriven(answer) => Ok(answer),
             other => Err(unexpected(&other)),
@@ -239,34 +241,34 @@ impl v1::queue_service_server::QueueService for Queues {
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        self.0.answer(self.put(request.into_inner()).await)
+        self.0.gateway().answer(self.put(request.into_inner()).await)
     }
 
     async fn receive(
         &self,
         request: Request<v1::ReceiveRequest>,
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
-        self.0.answer(self.lease(request.into_inner()).await)
+        self.0.gateway().answer(self.lease(request.into_inner()).await)
     }
 
     async fn settle(
         &self,
         request: Request<v1::SettleRequest>,
     ) -> Result<Response<v1::SettleResponse>, Status> {
-        self.0.answer(self.hear(request.into_inner()).await)
+        self.0.gateway().answer(self.hear(request.into_inner()).await)
     }
 
     async fn get_queued_event(
         &self,
         request: Request<v1::GetQueuedEventRequest>,
     ) -> Result<Response<v1::GetQueuedEventResponse>, Status> {
-        self.0.answer(self.look_up(request.into_inner()).await)
+        self.0.gateway().answer(self.look_up(request.into_inner()).await)
     }
 
     async fn redrive(
         &self,
         request: Request<v1::RedriveRequest>,
     ) -> Result<Response<v1::RedriveResponse>, Status> {
-        self.0.answer(self.drive(request.into_inner()).await)
+        self.0.gateway().answer(self.drive(request.into_inner()).await)
     }
 }

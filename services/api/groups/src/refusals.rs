@@ -7,7 +7,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_types::{NameError, StreamName};
 use meridian_wire::{ApiError, Reason};
 
-use crate::coordination::keeper::NotKept;
+use crate::runtime::keeper::NotKept;
 
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -36,7 +36,7 @@ pub(crate) fn not_found(id: &GroupId) -> ApiError {
     ApiError::new(Reason::GroupNotFound, message).with("group", &id.name)
 }
 
-pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
+pub fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 

@@ -15,7 +15,7 @@ const LINES: usize = 100;
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct TransactionLog(Mutex<Said>);
+pub struct TransactionLog(Mutex<Said>);
 
 #[derive(Default)]
 struct Said {

@@ -11,7 +11,7 @@ const OVER_MS: u64 = 10_000;
 
 /// What each shard held at the last looks.
 #[derive(Debug, Default)]
-pub(crate) struct ArrivalLooks(VecDeque<(Timestamp, BTreeMap<ShardId, Totals>)>);
+pub struct ArrivalLooks(VecDeque<(Timestamp, BTreeMap<ShardId, Totals>)>);
 
 impl ArrivalLooks {
     /// Notes a look at all shards of the node.
@@ -40,7 +40,7 @@ impl ArrivalLooks {
 }
 
 /// What all nodes of a region say together, by origin; none: one of them may lead shards, and does not say what comes there.
-pub(crate) fn arrivals_together(nodes: &[(Node, Option<NodeWord>)]) -> Option<BTreeMap<String, Rate>> {
+pub fn arrivals_together(nodes: &[(Node, Option<NodeWord>)]) -> Option<BTreeMap<String, Rate>> {
     let mut all: BTreeMap<String, Rate> = BTreeMap::new();
     for (node, word) in nodes {
         let Some(Arrivals { by_origin }) = word.as_ref().and_then(|word| word.arrivals.as_ref()) else {

@@ -22,7 +22,7 @@ pub struct DiskUse {
 
 /// What the disk was like at the last looks.
 #[derive(Debug, Default)]
-pub(crate) struct DiskLooks {
+pub struct DiskLooks {
     last: Option<(DiskUse, u64)>,
     free: VecDeque<(Timestamp, u64)>,
 }

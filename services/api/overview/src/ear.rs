@@ -14,7 +14,7 @@ const PATIENT_AFTER_MS: u64 = 5_000;
 
 /// What a region is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Question {
+pub struct Question {
     /// Up to where its past is known.
     pub since_ms: u64,
     /// The node that has answered last.
@@ -23,7 +23,7 @@ pub(crate) struct Question {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Ear {
+pub struct Ear {
     /// Its samples are in the history.
     word: Option<(Timestamp, RegionWord)>,
     /// Why nothing has come since.

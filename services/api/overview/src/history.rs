@@ -7,9 +7,9 @@ use meridian_wire::v1::{LinkSample, RegionSample, RegionWord, WorldLink};
 use super::links::is_known;
 
 /// Samples are taken where the clock shows a multiple of this, so that those of a region's nodes are alike.
-pub(crate) const SAMPLED_EVERY_MS: u64 = 10_000;
+pub const SAMPLED_EVERY_MS: u64 = 10_000;
 /// How far back they go.
-pub(crate) const STORED_MS: u64 = 3_600_000;
+pub const STORED_MS: u64 = 3_600_000;
 const STORED: usize = (STORED_MS / SAMPLED_EVERY_MS) as usize;
 
 trait Sample {
@@ -64,7 +64,7 @@ impl<T: Sample + Clone> Series<T> {
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RegionHistory {
+pub struct RegionHistory {
     region: Series<RegionSample>,
     /// By origin.
     links: BTreeMap<String, Series<LinkSample>>,

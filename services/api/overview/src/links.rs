@@ -32,7 +32,7 @@ pub fn gather(told: Vec<Result<GetLagResponse, String>>) -> Result<GetLagRespons
 }
 
 /// One link for each origin, of those of several nodes: each mirrors the shards whose copies it leads.
-pub(crate) fn together(told: impl IntoIterator<Item = Link>) -> Vec<Link> {
+pub fn together(told: impl IntoIterator<Item = Link>) -> Vec<Link> {
     let mut all: Vec<Link> = Vec::new();
     for link in told {
         match all.iter_mut().find(|known| known.origin == link.origin) {

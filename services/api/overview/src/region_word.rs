@@ -40,7 +40,7 @@ impl RegionParts {
     }
 
     /// What the region says now.
-    pub(crate) fn into_word_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
+    pub fn into_word_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
         let Self {
             region: Region { id, name, incarnation, shards },
             inbound,

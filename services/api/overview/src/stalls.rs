@@ -9,13 +9,13 @@ use meridian_types::{Lane, Offset, RegionId, Timestamp};
 use meridian_wire::v1;
 
 /// An origin that is unreachable for less than this is probably reconnecting or electing a leader.
-pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(5);
+pub const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// How long a skipped transaction stays listed once nothing more will be learned about it, in milliseconds.
 const LISTED_FOR_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Stalls observed by one node. Times come from a monotonic clock and reset with the process: a restart only delays a skip.
 #[derive(Debug, Default)]
-pub(crate) struct Stalls {
+pub struct Stalls {
     /// Since when each origin has been unreachable.
     unreachable: BTreeMap<RegionId, Timestamp>,
     /// The end of each blocked lane of those origins, and since when it has been there.
@@ -64,7 +64,7 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
 }
 
 /// The change to a skipped transaction's record that is due. `fate` is none once its events are no longer stored.
-pub(crate) fn review_skip(
+pub fn review_skip(
     skip: Skip,
     fate: Option<Fate>,
     has_writer: bool,

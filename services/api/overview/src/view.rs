@@ -113,7 +113,7 @@ mod tests {
     use meridian_wire::v1::{AtRisk, Backlog, GetLagResponse, Node, Region, link};
 
     use super::*;
-    use crate::world::RegionParts;
+    use crate::RegionParts;
 
     fn link_of(origin: &str, region: &str, events: u64) -> Link {
         Link {

@@ -9,39 +9,39 @@ use meridian_storage::FrameKind;
 use meridian_types::{RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::gateway::Gateway;
-use crate::region::loss::{Missing, loss};
-use crate::region::own_replicas::blocking;
+use crate::reads::Reads;
+use crate::loss::{Missing, loss};
+use crate::own_replicas::blocking;
 
 /// Bytes of each read in search of a shard's next event, and the most reads.
 const SEARCHED: usize = 16 * 1024;
 const SEARCHES: usize = 64;
 
 /// The backlog of each region, and what no other region has.
-pub(crate) type AtRisk = (Vec<v1::Link>, v1::AtRisk);
+pub type AtRisk = (Vec<v1::Link>, v1::AtRisk);
 
-impl Gateway {
+
     /// What other regions lack of some shards, by this node's own replicas.
-    pub(crate) async fn at_risk_here(&self, shards: Vec<ShardId>) -> Result<AtRisk, ApiError> {
-        let this = self.clone();
-        blocking(move || Ok(this.read_at_risk(&shards))).await
+    pub async fn at_risk_here(reads: &Reads, shards: Vec<ShardId>) -> Result<AtRisk, ApiError> {
+        let this = reads.clone();
+        blocking(move || Ok(read_at_risk(&this, &shards))).await
     }
 
     /// The same, blocking.
-    pub(crate) fn read_at_risk(&self, shards: &[ShardId]) -> AtRisk {
-        let state = self.catalog().state();
-        let others = state.regions().map(|row| &row.name).filter(|name| **name != self.me().region);
+    pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
+        let state = reads.catalog().state();
+        let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.me().region);
         let others: Vec<&RegionName> = others.collect();
         let mut lacks = vec![v1::Backlog::default(); others.len()];
         let mut is_known = vec![true; others.len()];
         let mut at_risk = v1::AtRisk::default();
-        for shard in shards.iter().filter_map(|shard| self.host().get(*shard)) {
-            self.shard_ages().look(&shard);
-            let births = self.shard_ages().of(shard.id);
+        for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
+            reads.shard_ages().look(&shard);
+            let births = reads.shard_ages().of(shard.id);
             let ages =
-                Ages { reader: self.host().reader(), shard: shard.id, births, now: self.shard_ages().now() };
+                Ages { reader: reads.host().reader(), shard: shard.id, births, now: reads.shard_ages().now() };
             let held = shard.progress().totals;
-            let board = self.board().of(shard.id);
+            let board = reads.board().of(shard.id);
             let mark =
                 |name: &&RegionName| board.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark);
             let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
@@ -61,7 +61,7 @@ impl Gateway {
             }
         }
         let links = others.into_iter().zip(lacks).zip(is_known).map(|((region, backlog), known)| v1::Link {
-            origin: self.me().region.to_string(),
+            origin: reads.me().region.to_string(),
             region: region.to_string(),
             backlog: Some(backlog),
             known: Some(known),
@@ -69,7 +69,7 @@ impl Gateway {
         });
         (links.collect(), at_risk)
     }
-}
+
 
 /// The ages of a shard's events.
 struct Ages {
@@ -109,19 +109,19 @@ fn add(backlog: &mut v1::Backlog, missing: &Missing, ages: &Ages) {
     add_backlog(backlog, &more);
 }
 
-pub(crate) fn add_backlog(all: &mut v1::Backlog, more: &v1::Backlog) {
+pub fn add_backlog(all: &mut v1::Backlog, more: &v1::Backlog) {
     all.events += more.events;
     all.bytes += more.bytes;
     all.oldest_ms = all.oldest_ms.max(more.oldest_ms);
     all.age_unknown |= more.age_unknown;
 }
 
-pub(crate) fn of_backlog(lost: v1::Backlog) -> v1::AtRisk {
+pub fn of_backlog(lost: v1::Backlog) -> v1::AtRisk {
     let v1::Backlog { events, bytes, oldest_ms, age_unknown } = lost;
     v1::AtRisk { events, bytes, oldest_ms, age_unknown, unknown_shards: 0 }
 }
 
-pub(crate) fn add_risk(all: &mut v1::AtRisk, more: &v1::AtRisk) {
+pub fn add_risk(all: &mut v1::AtRisk, more: &v1::AtRisk) {
     all.events += more.events;
     all.bytes += more.bytes;
     all.oldest_ms = all.oldest_ms.max(more.oldest_ms);

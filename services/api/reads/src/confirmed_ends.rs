@@ -11,10 +11,10 @@ use meridian_types::{NodeId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::region::extents::{Extent, extents_of};
-use crate::region::gather::{SEEK_WITHIN, not_here};
-use crate::region::peers::PeerError;
+use crate::reads::Reads;
+use crate::extents::{Extent, extents_of};
+use crate::gather::{SEEK_WITHIN, not_here};
+use crate::peers::PeerError;
 
 /// How long a leader may take to have its leadership confirmed, and to apply what is committed: less than the asking
 /// node waits.
@@ -26,12 +26,12 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Confirmed extents, and the shards without confirmation.
 type Confirmed = (Vec<Extent>, BTreeSet<ShardId>);
 
-impl Gateway {
+impl Reads {
     /// Asks the shards' leaders, and their successors if one does not answer.
     ///
     /// # Errors
     /// NOT_LEADER: a shard has no leader that a majority confirms.
-    pub(crate) async fn confirmed(
+    pub async fn confirmed(
         &self,
         stream: StreamId,
         mut missing: BTreeSet<ShardId>,
@@ -82,7 +82,7 @@ impl Gateway {
     }
 
     /// The extents of those shards that this node is confirmed to lead, and the other shards.
-    pub(crate) async fn confirmed_here(
+    pub async fn confirmed_here(
         &self,
         stream: StreamId,
         shards: &[ShardId],

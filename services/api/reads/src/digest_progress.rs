@@ -6,11 +6,11 @@ use meridian_shard::Digested;
 use parking_lot::Mutex;
 
 /// How often progress is reported.
-pub(crate) const TELL_EVERY: Duration = Duration::from_millis(500);
+pub const TELL_EVERY: Duration = Duration::from_millis(500);
 
 /// Events and bytes that were read of each part.
 #[derive(Debug, Default)]
-pub(crate) struct DigestProgress(Mutex<Counted>);
+pub struct DigestProgress(Mutex<Counted>);
 
 #[derive(Debug, Default)]
 struct Counted {
@@ -20,7 +20,7 @@ struct Counted {
 
 /// The number of a part.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PartNo(usize);
+pub struct PartNo(usize);
 
 impl DigestProgress {
     /// A part begins.

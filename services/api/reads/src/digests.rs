@@ -4,34 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{DIGESTED_AT_ONCE, DigestPriority, Digested, LaneDigest, LaneRange, ReadError};
+use meridian_shard::{DIGESTED_AT_ONCE, DigestPriority, LaneDigest, LaneRange, ReadError};
 use meridian_types::{Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
-use crate::gateway::Gateway;
-use crate::region::digest_progress::{DigestProgress, TELL_EVERY};
-use crate::region::gather::{Gathered, SEEK_WITHIN};
-use crate::region::own_replicas::unreadable;
+use crate::reads::Reads;
+use crate::digest_progress::DigestProgress;
+use crate::gather::{Gathered, SEEK_WITHIN};
+use crate::own_replicas::unreadable;
 
 /// Memory of a call, and of each of its lanes.
 const CALL_BYTES: u64 = 1 << 20;
 const LANE_BYTES: u64 = 6 << 10;
-/// Digests in one message: some 100 KiB.
-const DIGESTS_OF_A_MESSAGE: usize = 1024;
-
-/// The answers of DigestLanes.
-pub(crate) type DigestAnswers = ReceiverStream<Result<v1::DigestLanesResponse, Status>>;
-
-fn answer(read: Digested, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
-    v1::DigestLanesResponse { events: read.events, bytes: read.bytes, digests }
-}
 
 /// The ranges of a request.
-pub(crate) fn ranges_of(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
+pub fn ranges_of(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
     let range = |range: &v1::LaneRange| {
         let lane = range.lane.as_ref();
         let lane = lane.ok_or_else(|| {
@@ -44,7 +32,7 @@ pub(crate) fn ranges_of(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiE
 }
 
 /// The error for a lane whose origin is not in the catalog, or not yet.
-pub(crate) fn unknown_writer(lane: Lane) -> ApiError {
+pub fn unknown_writer(lane: Lane) -> ApiError {
     let message =
         format!("this node does not know the origin of lane {lane}; if the origin is new, try again");
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
@@ -66,9 +54,9 @@ fn to_wire(digest: LaneDigest, of_batches: bool) -> v1::DigestLaneResponse {
     }
 }
 
-impl Gateway {
+impl Reads {
     /// The digest of a range on this node's disk. A single one has no progress reports, so it is read with priority.
-    pub(crate) async fn digest_here(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
+    pub async fn digest_here(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
         let digests = self.host().reader().digests(vec![range], DigestPriority::Urgent, |_| {}).await;
         let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready())?;
         digest.map(|digest| to_wire(digest, range.of_batches)).map_err(|error| unreadable(&error))
@@ -81,7 +69,7 @@ impl Gateway {
         tally: &Arc<DigestProgress>,
     ) -> Result<Vec<Outcome>, ApiError> {
         let lanes = ranges.len().min(DIGESTED_AT_ONCE) as u64;
-        let room = tally.while_waiting(self.budgets().digests.acquire(CALL_BYTES + lanes * LANE_BYTES)).await;
+        let room = tally.while_waiting(self.digest_budget().acquire(CALL_BYTES + lanes * LANE_BYTES)).await;
         let (part, counted) = (tally.begin(), tally.clone());
         let told = move |so_far| {
             // Held until reading has ended, which may outlive this call.
@@ -100,7 +88,7 @@ impl Gateway {
     }
 
     /// The digests of many ranges for another node; those that this one does not serve are marked so.
-    pub(crate) async fn served_digests(
+    pub async fn served_digests(
         &self,
         ranges: &[LaneRange],
         tally: &Arc<DigestProgress>,
@@ -116,7 +104,7 @@ impl Gateway {
     }
 
     /// The digests of many ranges, from whichever nodes have them.
-    pub(crate) async fn digest_ranges(
+    pub async fn digest_ranges(
         &self,
         ranges: &[LaneRange],
         tally: &Arc<DigestProgress>,
@@ -163,60 +151,6 @@ impl Gateway {
             numbers.map(move |&at| (at, Outcome::Unreachable(why.clone())))
         });
         Ok(numbered(parts.into_iter().flatten().chain(nobody).chain(unknown)))
-    }
-
-    /// Streams the progress of some work, and then its result. The work ends when the client goes.
-    pub(crate) fn tell_digests(
-        &self,
-        tally: Arc<DigestProgress>,
-        work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>> + Send + 'static,
-    ) -> DigestAnswers {
-        let (answers, queued) = mpsc::channel(1);
-        let gateway = self.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = answers.closed() => {}
-                () = gateway.tell(&tally, work, &answers) => {}
-            }
-        });
-        ReceiverStream::new(queued)
-    }
-
-    async fn tell(
-        &self,
-        tally: &DigestProgress,
-        work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
-        answers: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
-    ) {
-        let draining = self.until_draining();
-        let refused = self.until_refused();
-        tokio::pin!(work, draining, refused);
-        let mut ticks = tokio::time::interval(TELL_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let digests = loop {
-            tokio::select! {
-                digests = &mut work => break digests,
-                () = &mut draining => break Err(self.not_ready()),
-                error = &mut refused => break Err(error),
-                _ = ticks.tick() => if let Some(read) = tally.news() {
-                    // A client that has not read the last report needs no other.
-                    let _ = answers.try_send(Ok(answer(read, Vec::new())));
-                },
-            }
-        };
-        let digests = match digests {
-            Ok(digests) => digests,
-            Err(error) => {
-                self.refused(&error);
-                let _ = answers.send(Err(error.into())).await;
-                return;
-            }
-        };
-        for digests in digests.chunks(DIGESTS_OF_A_MESSAGE) {
-            if answers.send(Ok(answer(tally.sum(), digests.to_vec()))).await.is_err() {
-                return;
-            }
-        }
     }
 }
 

@@ -8,12 +8,13 @@ use futures::future::join_all;
 use meridian_region::Gap;
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionName, ShardId, StreamId, Timestamp};
 
-use crate::gateway::Gateway;
-use crate::region::extents::{Extent, extents_of};
+use crate::reads::Reads;
+use crate::extents::{Extent, extents_of};
+use meridian_region::Standing;
 
 /// What a node of another region has of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holding {
+pub struct Holding {
     pub region: RegionName,
     pub node: NodeId,
     pub start: Offset,
@@ -21,11 +22,11 @@ pub(crate) struct Holding {
 }
 
 /// Of each lane.
-pub(crate) type Holdings = BTreeMap<Lane, Vec<Holding>>;
+pub type Holdings = BTreeMap<Lane, Vec<Holding>>;
 
 /// What a region was to have before the first events that it has.
 #[derive(Debug, Default)]
-pub(crate) struct Lacking {
+pub struct Lacking {
     /// By lane and offset.
     gaps: Vec<Gap>,
     /// Where other regions have lanes from.
@@ -58,15 +59,15 @@ impl Lacking {
     }
 }
 
-impl Gateway {
+impl Reads {
     /// Whether a node is of another region.
-    pub(crate) fn is_elsewhere(&self, node: NodeId) -> bool {
+    pub fn is_elsewhere(&self, node: NodeId) -> bool {
         let home = self.host().home().region;
         self.catalog().state().node(node).is_some_and(|row| row.region != home)
     }
 
     /// What other regions hold of a stream in some shards, as far as they say so now. With a time: from then on.
-    pub(crate) async fn held_elsewhere(
+    pub async fn held_elsewhere(
         &self,
         stream: StreamId,
         shards: &BTreeSet<ShardId>,
@@ -100,9 +101,9 @@ impl Gateway {
     }
 
     /// What readers from the start, or from a time, are to get or be told of, though this region has only later events.
-    pub(crate) async fn lacking_since(&self, stream: StreamId, since: Option<Timestamp>) -> Lacking {
+    pub async fn lacking_since(&self, stream: StreamId, since: Option<Timestamp>) -> Lacking {
         let (state, gaps) = (self.catalog().state(), self.missed_of(stream));
-        let may_lack = self.config().drops_oldest || !gaps.is_empty();
+        let may_lack = self.drops_oldest() || !gaps.is_empty();
         let Some(row) = state.stream(stream).filter(|_| may_lack) else { return Lacking::default() };
         let keeping = state.keeping(stream, self.host().home().region);
         let since = self.kept_since(stream).max(since);
@@ -119,7 +120,7 @@ impl Gateway {
     }
 
     /// From when on this region is to have the events of a stream; none: no time lets them go.
-    pub(crate) fn kept_since(&self, stream: StreamId) -> Option<Timestamp> {
+    pub fn kept_since(&self, stream: StreamId) -> Option<Timestamp> {
         let age = self.catalog().state().keeping(stream, self.host().home().region).age?;
         Some(Timestamp(
             self.clock().now().0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
@@ -127,10 +128,31 @@ impl Gateway {
     }
 
     /// The first offset of a lane that was not trimmed.
-    pub(crate) fn first_untrimmed(&self, lane: Lane) -> Offset {
+    pub fn first_untrimmed(&self, lane: Lane) -> Offset {
         let keeping = self.catalog().state().keeping(lane.stream, self.host().home().region);
         before(keeping.trimmed.as_ref(), lane)
     }
+
+
+    /// Those that still mean something, with what.
+    pub fn standing_gaps(&self) -> Vec<(Gap, Standing)> {
+        let (state, home, now) = (self.catalog().state(), self.host().home().region, self.clock().now());
+        let standing = |gap: Gap| {
+            let standing = Standing::of(&gap, &state, home, now);
+            (gap, standing)
+        };
+        let gaps = self.region().gaps().all().into_iter().map(standing);
+        gaps.filter(|(_, standing)| *standing != Standing::Over).collect()
+    }
+
+
+    /// Those of a stream that the region would still keep.
+    pub fn missed_of(&self, stream: StreamId) -> Vec<Gap> {
+        let is_missed =
+            |(gap, standing): &(Gap, Standing)| gap.lane.stream == stream && *standing == Standing::Missed;
+        self.standing_gaps().into_iter().filter(is_missed).map(|(gap, _)| gap).collect()
+    }
+
 }
 
 fn before(trimmed: Option<&Cursor>, lane: Lane) -> Offset {

@@ -7,10 +7,10 @@ use std::borrow::Borrow;
 use std::ops::Deref;
 use std::sync::Arc;
 
-pub(super) struct ErasedArc<T>(Arc<dyn Borrow<T> + Send + Sync>);
+pub struct ErasedArc<T>(Arc<dyn Borrow<T> + Send + Sync>);
 
 impl<T: Send + Sync + 'static> ErasedArc<T> {
-    pub(super) fn new(value: T) -> Self {
+    pub fn new(value: T) -> Self {
         Self(Arc::new(value))
     }
 }

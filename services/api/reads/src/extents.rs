@@ -5,13 +5,13 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gateway::Gateway;
-use crate::region::gather::{Gathered, SEEK_WITHIN, not_here};
-use crate::region::peers::PeerError;
+use crate::reads::Reads;
+use crate::gather::{Gathered, SEEK_WITHIN, not_here};
+use crate::peers::PeerError;
 
 /// The offsets that are held of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub struct Extent {
     pub lane: Lane,
     pub start: Offset,
     pub end: Offset,
@@ -22,24 +22,24 @@ pub(crate) struct Extent {
     pub stable: Offset,
 }
 
-impl Gateway {
+impl Reads {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
-    pub(crate) fn held_up_at(&self, extent: &Extent) -> Option<Offset> {
+    pub fn held_up_at(&self, extent: &Extent) -> Option<Offset> {
         Some(self.stable_offset(extent.lane, extent.stable, extent.end)).filter(|stable| *stable < extent.end)
     }
 
     /// How far committed reads go in a lane whose oldest open transaction begins at `first_open`.
-    pub(crate) fn stable_offset(&self, lane: Lane, first_open: Offset, end: Offset) -> Offset {
+    pub fn stable_offset(&self, lane: Lane, first_open: Offset, end: Offset) -> Offset {
         if first_open >= end { first_open } else { self.skipped_before(lane).clamp(first_open, end) }
     }
 
     /// The offset before which readers do not wait for open transactions: they were skipped, or nobody is left to end them.
-    pub(crate) fn skipped_before(&self, lane: Lane) -> Offset {
+    pub fn skipped_before(&self, lane: Lane) -> Offset {
         if self.is_written(lane) { self.region().placement().skipped_before(lane) } else { Offset(u64::MAX) }
     }
 
     /// Whether a lane's region was neither restored nor removed.
-    pub(crate) fn is_written(&self, lane: Lane) -> bool {
+    pub fn is_written(&self, lane: Lane) -> bool {
         let state = self.catalog().state();
         state.region(lane.origin.region).is_some_and(|region| region.origin() == lane.origin)
             && state.nodes().any(|node| node.region == lane.origin.region)
@@ -49,7 +49,7 @@ impl Gateway {
     ///
     /// # Errors
     /// SHARD_UNREACHABLE, DAMAGED.
-    pub(crate) async fn extents(
+    pub async fn extents(
         &self,
         stream: StreamId,
         shards: impl IntoIterator<Item = ShardId>,
@@ -68,7 +68,7 @@ impl Gateway {
     ///
     /// # Errors
     /// DAMAGED.
-    pub(crate) async fn extents_in_reach(
+    pub async fn extents_in_reach(
         &self,
         stream: StreamId,
         shards: impl IntoIterator<Item = ShardId>,
@@ -106,7 +106,7 @@ fn extent(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
 }
 
 /// Extents for another node's request.
-pub(crate) fn lanes_of(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
+pub fn lanes_of(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
     let lanes = extents.into_iter().map(|extent| v1::ReadExtent {
         lane: Some(extent.lane.into()),
         start: extent.start.0,

@@ -9,24 +9,24 @@ use meridian_types::{Lane, NodeId, Partition, ShardId, ShardNo, shard_of};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::region::peers::PeerError;
-use crate::region::read_source::{ReadSource, choose};
+use crate::reads::Reads;
+use crate::peers::PeerError;
+use crate::read_source::{ReadSource, choose};
 
 /// How long a shard's holders are looked for: elections, and failovers, are over by then.
-pub(crate) const SEEK_WITHIN: Duration = Duration::from_secs(3);
+pub const SEEK_WITHIN: Duration = Duration::from_secs(3);
 const SEEK_EVERY: Duration = Duration::from_millis(50);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The answers, and the shards that no reachable node serves.
-pub(crate) struct Gathered<T> {
+pub struct Gathered<T> {
     pub parts: Vec<T>,
     pub missing: BTreeSet<ShardId>,
 }
 
-impl Gateway {
+impl Reads {
     /// The error for a shard that no reachable node serves.
-    pub(crate) fn shard_unreachable(&self, shard: ShardId) -> ApiError {
+    pub fn shard_unreachable(&self, shard: ShardId) -> ApiError {
         let (name, holders) = (self.catalog().state().shard_name(shard), self.region().holders(shard));
         let message = if holders.members.is_empty() {
             format!("this node does not know the placement of shard {name} yet; try again")
@@ -42,7 +42,7 @@ impl Gateway {
     }
 
     /// The shard of a lane; none: the catalog knows no such writer.
-    pub(crate) fn shard_of(&self, lane: Lane) -> Option<ShardId> {
+    pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
         let state = self.catalog().state();
         let writer = state.region(lane.origin.region)?;
         let is_known = writer.origins().any(|origin| origin == lane.origin);
@@ -51,7 +51,7 @@ impl Gateway {
     }
 
     /// The shards of a stream's partitions, of all writers.
-    pub(crate) fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
+    pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
         let partitions = || (0..row.settings.partitions).map(Partition);
         let of_region = |region: &RegionRow| {
@@ -66,7 +66,7 @@ impl Gateway {
 
     /// Asks the holders of some shards: `here` answers for those that this node serves, `there` for another node's,
     /// with those that it does not serve after all. Each shard is answered for once.
-    pub(crate) async fn gather<T, H, O>(
+    pub async fn gather<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
         patience: Duration,
@@ -137,7 +137,7 @@ impl Gateway {
     }
 
     /// The same, failing if a shard is missing.
-    pub(crate) async fn gather_all<T, H, O>(
+    pub async fn gather_all<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
         here: impl Fn(Vec<ShardId>) -> H,
@@ -156,6 +156,6 @@ impl Gateway {
 }
 
 /// The shards that a node does not serve. Malformed ones cannot be among those that it was asked for.
-pub(crate) fn not_here(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
+pub fn not_here(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
     shards.iter().filter_map(|shard| ShardId::try_from(shard).ok()).collect()
 }

@@ -9,17 +9,17 @@ use meridian_storage::KeptRow;
 use meridian_types::{NodeId, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use crate::gateway::Gateway;
-use crate::region::gather::{Gathered, not_here};
-use crate::region::own_replicas::blocking;
-use crate::region::peers::PeerError;
+use crate::reads::Reads;
+use crate::gather::{Gathered, not_here};
+use crate::own_replicas::blocking;
+use crate::peers::PeerError;
 
 /// How long a confirmed read waits for a leader before it reads any replica instead.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Which rows.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub struct Wanted {
     /// What their keys begin with.
     pub prefix: Vec<u8>,
     /// Keys behind this one; none: all.
@@ -40,11 +40,11 @@ impl Wanted {
 }
 
 /// The rows of shards.
-pub(crate) type ByShard = Vec<(ShardId, Vec<KeptRow>)>;
+pub type ByShard = Vec<(ShardId, Vec<KeptRow>)>;
 
-impl Gateway {
+impl Reads {
     /// The rows of some shards, as far as nodes in reach hold them.
-    pub(crate) async fn kept_rows(
+    pub async fn kept_rows(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
         wanted: &Wanted,
@@ -58,7 +58,7 @@ impl Gateway {
 
     /// Like [`Gateway::kept_rows`], but includes every change that this region acknowledged before the call. A shard without a confirmed
     /// leader is read from any replica, so the call also works without a majority.
-    pub(crate) async fn confirmed_rows(
+    pub async fn confirmed_rows(
         &self,
         mut shards: BTreeSet<ShardId>,
         wanted: &Wanted,
@@ -126,7 +126,7 @@ impl Gateway {
     }
 
     /// The rows of shards of which this node has a replica.
-    pub(crate) async fn kept_here(&self, shards: Vec<ShardId>, wanted: Wanted) -> Result<ByShard, ApiError> {
+    pub async fn kept_here(&self, shards: Vec<ShardId>, wanted: Wanted) -> Result<ByShard, ApiError> {
         let reader = self.host().reader();
         blocking(move || {
             let of = |shard: ShardId| {
@@ -140,7 +140,7 @@ impl Gateway {
 }
 
 /// Rows for another node's request.
-pub(crate) fn rows_of(rows: ByShard) -> Vec<v1::KeptRows> {
+pub fn rows_of(rows: ByShard) -> Vec<v1::KeptRows> {
     let row = |KeptRow { key, value }: KeptRow| v1::KeptRow { key, value };
     let of = |(shard, rows): (ShardId, Vec<KeptRow>)| v1::KeptRows {
         shard: Some(shard.into()),
@@ -150,7 +150,7 @@ pub(crate) fn rows_of(rows: ByShard) -> Vec<v1::KeptRows> {
 }
 
 /// What another node wants.
-pub(crate) fn wanted_by(request: &v1::ReadKeptRequest) -> Wanted {
+pub fn wanted_by(request: &v1::ReadKeptRequest) -> Wanted {
     let after = Some(request.after.to_vec()).filter(|after| !after.is_empty());
     Wanted { prefix: request.prefix.to_vec(), after, limit: request.limit as usize }
 }

@@ -7,11 +7,11 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::v1::read_lane_response::Fate as Told;
 use meridian_wire::{ApiError, Reason};
 
-use crate::transport::byte_budget::{ByteBudget, BytePermit};
+use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// A stored batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LaneBatch {
+pub struct LaneBatch {
     pub base: Offset,
     pub events: u32,
     pub hlc: u64,
@@ -38,7 +38,7 @@ impl LaneBatch {
 
 /// What the bus's own readers get of a read. They know of no transactions: what is committed looks like any other batch, they wait where one is open,
 /// and miss what nobody knows the end of. The lane's end for them.
-pub(crate) fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
+pub fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
     let mut given: Vec<LaneBatch> = Vec::with_capacity(batches.len());
     for batch in batches {
         if batch.fate == Fate::Unknown {
@@ -59,7 +59,7 @@ pub(crate) fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<La
 }
 
 /// As nodes tell it each other.
-pub(crate) fn fate_to_wire(fate: Fate) -> Told {
+pub fn fate_to_wire(fate: Fate) -> Told {
     match fate {
         Fate::Committed => Told::Unspecified,
         Fate::Open => Told::Open,
@@ -79,17 +79,17 @@ pub(crate) fn fate_of(told: Told) -> Fate {
 }
 
 /// The error for a stored batch that cannot be decoded.
-pub(crate) fn damaged(lane: Lane, offset: Offset, error: &BatchError) -> ApiError {
+pub fn damaged(lane: Lane, offset: Offset, error: &BatchError) -> ApiError {
     let message = format!("the batch at offset {offset} of lane {lane} is damaged: {error}");
     ApiError::new(Reason::Damaged, message)
 }
 
 /// Consecutive batches of a lane, the lane's end, and their permit.
-pub(crate) type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
+pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
 /// Reads up to `limit` bytes once there is a permit for them. A larger batch is dropped and read again with a permit
 /// for all of it: holding one permit while waiting for more could deadlock.
-pub(crate) async fn read_with_room<E, F>(
+pub async fn read_with_room<E, F>(
     budget: &ByteBudget,
     limit: usize,
     read: impl Fn() -> F,

@@ -9,7 +9,7 @@ use tokio_stream::{StreamExt as _, StreamMap};
 
 /// Lanes with new events.
 #[derive(Debug)]
-pub(crate) enum Grown {
+pub enum Grown {
     /// These.
     Lanes(Vec<Lane>),
     /// Any lane of this shard: its newest frames are no longer in memory.
@@ -17,7 +17,7 @@ pub(crate) enum Grown {
 }
 
 /// The shards that are watched for a stream. Publishes to other streams do not wake its readers.
-pub(crate) struct GrowthWatch {
+pub struct GrowthWatch {
     stream: StreamId,
     reader: Reader,
     shards: StreamMap<ShardId, WatchStream<Progress>>,

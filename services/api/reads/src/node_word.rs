@@ -8,25 +8,25 @@ use meridian_mirror::{LinkState, LinkStatus};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::v1;
 
-use crate::gateway::Gateway;
+use crate::reads::Reads;
 
-impl Gateway {
+
     /// What the node says of itself.
-    pub(crate) fn node_word(&self) -> v1::NodeWord {
+    pub fn node_word(reads: &Reads) -> v1::NodeWord {
         v1::NodeWord {
-            usage: self.usage(),
-            inbound: self.inbound_links(),
-            arrivals: self.arrivals(),
+            usage: usage(reads),
+            inbound: inbound_links(reads),
+            arrivals: arrivals(reads),
             max_feature_level: MAX_FEATURE_LEVEL,
         }
     }
 
     /// Its links into its region.
-    pub(crate) fn inbound_links(&self) -> Vec<v1::Link> {
-        let region = &self.me().region;
-        let links = self.links().statuses().into_iter();
+    pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
+        let region = &reads.me().region;
+        let links = reads.links().statuses().into_iter();
         let mut links: Vec<v1::Link> = links.map(|status| link_to_wire(region.to_string(), status)).collect();
-        for transaction in &self.world_notes().stalls.lock().report {
+        for transaction in &reads.world_notes().stalls.lock().report {
             if let Some(link) = links.iter_mut().find(|link| link.origin == transaction.origin_region) {
                 link.transactions.push(transaction.clone());
             }
@@ -35,27 +35,27 @@ impl Gateway {
     }
 
     /// Its version and its disk; none: it has not looked at that yet.
-    pub(crate) fn usage(&self) -> Option<v1::NodeUsage> {
+    pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
         let usage = v1::NodeUsage {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            started_at_ms: self.surroundings().started().0,
+            started_at_ms: reads.surroundings().started().0,
             ..v1::NodeUsage::default()
         };
-        self.world_notes().disk.lock().tell(usage)
+        reads.world_notes().disk.lock().tell(usage)
     }
 
     /// What comes into the shards that it leads, by the region that writes it; none: it has only just begun to look.
-    fn arrivals(&self) -> Option<v1::Arrivals> {
-        let home = self.host().home();
+    fn arrivals(reads: &Reads) -> Option<v1::Arrivals> {
+        let home = reads.host().home();
         let mut led: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
-        for shard in self.host().all() {
+        for shard in reads.host().all() {
             // What comes back of a past incarnation was not published now.
             let is_news = shard.id.origin == home || shard.id.origin.region != home.region;
             if is_news && shard.progress().leads.is_some() {
                 led.entry(shard.id.origin.region).or_default().push(shard.id);
             }
         }
-        let (state, looks) = (self.catalog().state(), self.world_notes().arrivals.lock());
+        let (state, looks) = (reads.catalog().state(), reads.world_notes().arrivals.lock());
         // Also where it leads nothing: whether it has looked.
         let _ = looks.of([])?;
         let arrival = |(region, shards)| {
@@ -64,7 +64,7 @@ impl Gateway {
         };
         Some(v1::Arrivals { by_origin: led.into_iter().filter_map(arrival).collect() })
     }
-}
+
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

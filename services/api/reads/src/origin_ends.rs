@@ -12,8 +12,8 @@ use meridian_types::{Cursor, Hlc, NodeId, Origin, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::gateway::origin_ends_cache::{OriginEnds, SharedEnds};
+use crate::reads::Reads;
+use crate::origin_ends_cache::{OriginEnds, SharedEnds};
 
 /// How long readers wait for an origin that does not answer. Links need 10 s to switch to a relay.
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,15 +26,15 @@ const UNSUPPORTED_MS: u64 = 60 * 1000;
 /// A node's response; none: it is of release 0.2.0, or forwarded the call to such a node.
 type Answer = Option<v1::ReadOriginEndsResponse>;
 
-impl Gateway {
+impl Reads {
     /// Starts the task that looks up ends for as long as readers request them.
-    pub(crate) fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared: Arc<SharedEnds>) {
-        let gateway = self.clone();
+    pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared: Arc<SharedEnds>) {
+        let reads = self.clone();
         tokio::spawn(async move {
             let lookups = Box::pin(async {
                 let mut preferred = None;
                 loop {
-                    let ends = gateway.look_up_origin(stream, origin, &shared, &mut preferred).await;
+                    let ends = reads.look_up_origin(stream, origin, &shared, &mut preferred).await;
                     shared.publish(ends, Instant::now());
                     tokio::time::sleep(LOOKUP_INTERVAL).await;
                     if !shared.keep_task() {
@@ -44,7 +44,7 @@ impl Gateway {
             });
             tokio::select! {
                 () = lookups => {}
-                () = gateway.until_draining() => {}
+                () = reads.until_draining() => {}
             }
         });
     }
@@ -139,7 +139,7 @@ impl Gateway {
     ///
     /// # Errors
     /// NOT_READY: the origin is unreachable, or does not know the stream yet. NOT_LEADER: a shard has no confirmed leader.
-    pub(crate) async fn answer_origin_ends(
+    pub async fn answer_origin_ends(
         &self,
         mut request: v1::ReadOriginEndsRequest,
     ) -> Result<Answer, ApiError> {

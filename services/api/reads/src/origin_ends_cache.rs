@@ -16,7 +16,7 @@ const CACHED_ENTRIES: usize = 1024;
 
 /// The result of one lookup.
 #[derive(Debug)]
-pub(crate) struct OriginEnds {
+pub struct OriginEnds {
     /// Where each lane ended, but at most one event into its oldest open transaction. Empty if the origin did not answer.
     pub ends: Cursor,
     /// A batch with an HLC up to this one waits for no event beyond `ends`.
@@ -38,7 +38,7 @@ impl OriginEnds {
 
 /// The ends of one stream in one origin, and the readers that wait for newer ones.
 #[derive(Debug)]
-pub(crate) struct SharedEnds(Mutex<State>);
+pub struct SharedEnds(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
@@ -101,7 +101,7 @@ impl SharedEnds {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedEnds>>>);
+pub struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedEnds>>>);
 
 impl OriginEndsCache {
     pub fn get(&self, stream: StreamId, origin: Origin) -> Arc<SharedEnds> {

@@ -9,21 +9,21 @@ use meridian_storage::index::Fate;
 use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
-use crate::gateway::Gateway;
-use crate::region::extents::Extent;
-use crate::region::lane_read::LaneBatch;
+use crate::reads::Reads;
+use crate::extents::Extent;
+use crate::lane_read::LaneBatch;
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-impl Gateway {
+impl Reads {
     /// The extents of a stream's lanes in this node's replicas of some shards.
-    pub(crate) async fn extents_here(
+    pub async fn extents_here(
         &self,
         stream: StreamId,
         shards: Vec<ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<Extent>, ApiError> {
-        let (gateway, reader) = (self.clone(), self.host().reader());
+        let (reads, reader) = (self.clone(), self.host().reader());
         blocking(move || {
             let mut extents = Vec::new();
             for (lane, state) in reader.lanes_of(stream)? {
@@ -36,7 +36,7 @@ impl Gateway {
                 };
                 let at = at.unwrap_or(state.end);
                 let bytes = state.bytes.saturating_sub(state.dropped_bytes);
-                let stable = gateway.stable_offset(lane, reader.stable(lane, &state)?, state.end);
+                let stable = reads.stable_offset(lane, reader.stable(lane, &state)?, state.end);
                 extents.push(Extent { lane, start: state.start, end: state.end, bytes, at, stable });
             }
             Ok(extents)
@@ -45,7 +45,7 @@ impl Gateway {
     }
 
     /// Consecutive batches of a lane from this node's replica, and its end there.
-    pub(crate) async fn read_here(
+    pub async fn read_here(
         &self,
         lane: Lane,
         from: Offset,
@@ -116,7 +116,7 @@ pub(crate) fn unreadable(error: &ReadError) -> ApiError {
 ///
 /// # Errors
 /// DAMAGED, or the node cannot read now, or is stopping.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(read).await {

@@ -17,10 +17,11 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::gateway::Gateway;
-use crate::region::digest_progress::{DigestProgress, PartNo};
-use crate::region::lane_read::{LaneBatch, fate_of};
-use crate::transport::call_limits::MESSAGE_BYTES;
+use crate::reads::Reads;
+use crate::digest_progress::{DigestProgress, PartNo};
+use crate::lane_read::{LaneBatch, fate_of};
+use meridian_transport::call_limits::MESSAGE_BYTES;
+use meridian_types::RegionId;
 
 /// How often the heartbeat of a node that is asked something is checked: a stopped process keeps its connections.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -31,18 +32,25 @@ const FAR_ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Asks the other nodes.
 #[derive(Clone, Copy)]
-pub(crate) struct Peers<'a>(&'a Gateway);
+pub struct Peers<'a>(&'a Reads);
 
-impl Gateway {
+impl Reads {
     /// The other nodes of this region.
-    pub(crate) fn peers(&self) -> Peers<'_> {
+    pub fn peers(&self) -> Peers<'_> {
         Peers(self)
     }
+
+
+    pub fn nodes_in(&self, is_wanted: impl Fn(RegionId) -> bool) -> Vec<NodeId> {
+        let state = self.catalog().state();
+        state.nodes().filter(|node| is_wanted(node.region)).map(|node| node.id).collect()
+    }
+
 }
 
 /// Why a node did not answer.
 #[derive(Debug)]
-pub(crate) enum PeerError {
+pub enum PeerError {
     /// It is unreachable or not ready. Another node may do.
     Unreachable(String),
     /// An error for the client.
@@ -370,9 +378,9 @@ impl Peers<'_> {
             ..v1::WatchLanesRequest::default()
         };
         let _ = requests.send(first);
-        let (gateway, told) = (self.0.clone(), inbox.clone());
+        let (reads, told) = (self.0.clone(), inbox.clone());
         let task = tokio::spawn(async move {
-            let failed = gateway.peers().listen(node, queued, &told, &woken).await;
+            let failed = reads.peers().listen(node, queued, &told, &woken).await;
             if let Err(PeerError::Unreachable(why)) = failed {
                 tracing::debug!(%node, why, "a node stopped reporting its lanes");
             }
@@ -412,7 +420,7 @@ async fn in_time<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T
 
 /// Updates that were not taken yet. Bounded by the number of lanes, however many arrive.
 #[derive(Debug, Default)]
-pub(crate) struct LaneUpdates {
+pub struct LaneUpdates {
     /// Shards that the node serves, and of which any lane may have new events.
     pub here: BTreeSet<ShardId>,
     /// Shards that it does not serve.
@@ -444,7 +452,7 @@ impl LaneUpdates {
 }
 
 /// A watched node. Dropping it ends the watch.
-pub(crate) struct Upstream {
+pub struct Upstream {
     requests: mpsc::UnboundedSender<v1::WatchLanesRequest>,
     inbox: Arc<Mutex<LaneUpdates>>,
     task: AbortHandle,

@@ -7,7 +7,7 @@ use meridian_types::NodeId;
 
 /// Where a shard is read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReadSource {
+pub enum ReadSource {
     /// No reachable node serves it.
     Nowhere,
     /// This node's own replica.
@@ -17,7 +17,7 @@ pub(crate) enum ReadSource {
 }
 
 /// Prefers this node, then the leader, which has everything, then the present source, then any other holder.
-pub(crate) fn choose(now: ReadSource, holders: &Holders, shunned: &BTreeSet<NodeId>) -> ReadSource {
+pub fn choose(now: ReadSource, holders: &Holders, shunned: &BTreeSet<NodeId>) -> ReadSource {
     if holders.here {
         return ReadSource::Here;
     }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct ShardAges {
+pub struct ShardAges {
     clock: SteadyClock,
     births: Mutex<BTreeMap<ShardId, FrameAges>>,
 }

@@ -12,7 +12,7 @@ const SHUNNED_FOR: Duration = Duration::from_secs(60);
 
 /// Nodes of other regions that did not answer, and when.
 #[derive(Default)]
-pub(crate) struct SilentNodes(Mutex<HashMap<NodeId, Instant>>);
+pub struct SilentNodes(Mutex<HashMap<NodeId, Instant>>);
 
 impl SilentNodes {
     /// One did not answer.

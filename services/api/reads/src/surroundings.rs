@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 
-use crate::world::DiskUse;
+use meridian_overview::DiskUse;
 
 /// See the module.
 pub trait Surroundings: Send + Sync + 'static {

@@ -7,11 +7,11 @@ use meridian_wire::v1::RegionWord;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::world::{ArrivalLooks, DiskLooks, Ear, Question, RegionHistory, Stalls};
+use meridian_overview::{ArrivalLooks, DiskLooks, Ear, Question, RegionHistory, Stalls};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct WorldNotes {
+pub struct WorldNotes {
     clock: SteadyClock,
     /// What this node's shards took in.
     pub arrivals: Mutex<ArrivalLooks>,

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use futures::{Stream, StreamExt as _};
 use meridian_tls::{CertificateNames, ServerTls};
 
-use crate::transport::connections::{ClientStream, NewConnection};
+use meridian_transport::connections::{ClientStream, NewConnection};
 
 /// See the module.
 pub struct Arrival {
@@ -51,7 +51,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::transport::connections::{ConnectionPlaces, accept};
+    use meridian_transport::connections::{ConnectionPlaces, accept};
 
     #[tokio::test]
     async fn who_says_nothing_holds_up_nobody_and_who_has_no_place_hears_nothing() {

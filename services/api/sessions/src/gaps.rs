@@ -12,10 +12,11 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::guest::Shared;
-use crate::gateway::Gateway;
-use crate::region::elsewhere::Holdings;
-use crate::region::lane_read::{LaneBatch, LaneRead, read_with_room};
-use crate::transport::byte_budget::ByteBudget;
+use meridian_gateway::Gateway;
+use meridian_reads::elsewhere::Holdings;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, read_with_room};
+use meridian_transport::byte_budget::ByteBudget;
+use meridian_reads::anywhere::read_anywhere;
 
 /// How long other regions' answers about a stream are reused, so that a fetch of many partitions asks once.
 const HOLDINGS_TTL: Duration = Duration::from_secs(5);
@@ -72,11 +73,11 @@ impl LaneReader<'_> {
     }
 
     fn lane_has_gaps(&self) -> bool {
-        self.gateway.missed_of(self.lane.stream).iter().any(|gap| gap.lane == self.lane)
+        self.gateway.reads().missed_of(self.lane.stream).iter().any(|gap| gap.lane == self.lane)
     }
 
     async fn read_local(&self) -> Result<ReadOutcome, ApiError> {
-        let read = || self.gateway.read_anywhere(self.lane, self.from, self.limit);
+        let read = || read_anywhere(self.gateway.reads(), self.lane, self.from, self.limit);
         Ok(self.with_memory(read).await?.map_or(ReadOutcome::Busy, |read| consecutive(read, self.from)))
     }
 
@@ -99,7 +100,7 @@ impl LaneReader<'_> {
                 next = next.min(holding.start);
                 continue;
             }
-            let read = || gateway.peers().read_lane(holding.node, lane, from, limit as u64);
+            let read = || gateway.reads().peers().read_lane(holding.node, lane, from, limit as u64);
             match self
                 .with_memory(read)
                 .await
@@ -136,9 +137,9 @@ impl LaneReader<'_> {
             return holdings;
         }
         let shards =
-            self.gateway.catalog().state().stream(stream).map(|row| self.gateway.shards_of_stream(row));
+            self.gateway.catalog().state().stream(stream).map(|row| self.gateway.reads().shards_of_stream(row));
         let shards = shards.unwrap_or_default();
-        let holdings = Arc::new(self.gateway.held_elsewhere(stream, &shards, None).await);
+        let holdings = Arc::new(self.gateway.reads().held_elsewhere(stream, &shards, None).await);
         self.shared.holdings.lock().insert(stream, (Instant::now(), holdings.clone()));
         holdings
     }
@@ -182,7 +183,7 @@ fn consecutive((mut batches, end, memory): LaneRead, from: Offset) -> ReadOutcom
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::byte_budget::BytePermit;
+    use meridian_transport::byte_budget::BytePermit;
 
     /// How many of the batches, given as base offset and events, are returned; or where the gap ends.
     fn cut(stored: &[(u64, u32)], from: u64) -> Result<usize, u64> {

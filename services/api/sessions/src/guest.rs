@@ -8,6 +8,7 @@ use http::HeaderMap;
 use http::uri::PathAndQuery;
 use meridian_access::{PrincipalName, Proof, Resource, Signature};
 use meridian_coordination::stored::GroupId;
+use meridian_groups::manager::GroupManager;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
 use meridian_region::Route;
 use meridian_types::{Lane, NodeId, Seq, ShardId, StreamId, StreamName, TenantId, TenantName};
@@ -19,14 +20,14 @@ use tonic::client::Grpc;
 use tonic::service::Routes;
 use tower::Layer as _;
 
-use crate::admission::credentials::CallerRefused;
-use crate::gateway::Gateway;
-use crate::gateway::caller::{Caller, KnownBy, LoggedIn};
-use crate::publish::durability::FramePlace;
-use crate::region::elsewhere::Holdings;
-use crate::transport::call_limits::MESSAGE_BYTES;
-use crate::transport::connections::Connection;
-use crate::transport::metering::Metering;
+use meridian_gateway::admission::credentials::CallerRefused;
+use meridian_gateway::Gateway;
+use meridian_gateway::gateway::caller::{Caller, KnownBy, LoggedIn};
+use meridian_gateway::publish::durability::FramePlace;
+use meridian_reads::elsewhere::Holdings;
+use meridian_transport::call_limits::MESSAGE_BYTES;
+use meridian_transport::connections::Connection;
+use meridian_transport::metering::Metering;
 
 const LOOKS: &str = "/meridian.v1.StreamService/GetStream";
 const PUBLISHES: &str = "/meridian.v1.EventService/PublishBatches";
@@ -35,7 +36,7 @@ const READS: &str = "/meridian.v1.EventService/Read";
 /// Lets guests in. Clones share everything.
 #[derive(Clone)]
 pub struct Guests {
-    gateway: Gateway,
+    groups: GroupManager,
     services: Metering<Routes>,
     shared: Arc<Shared>,
 }
@@ -51,8 +52,9 @@ pub(super) struct Shared {
 
 impl Guests {
     /// To these services.
-    pub fn new(gateway: &Gateway, routes: Routes) -> Self {
-        Self { gateway: gateway.clone(), services: gateway.metering().layer(routes), shared: Arc::default() }
+    pub fn new(groups: &GroupManager, routes: Routes) -> Self {
+        let services = groups.gateway().metering().layer(routes);
+        Self { groups: groups.clone(), services, shared: Arc::default() }
     }
 
     /// Lets a client in by an API key, or else by the certificate of its connection, of which the name is given that is in it.
@@ -66,16 +68,16 @@ impl Guests {
         key: Option<&str>,
     ) -> Result<Guest, ApiError> {
         let login = match (key, certificate) {
-            _ if !self.gateway.config().authentication => None,
+            _ if !self.groups.gateway().config().authentication => None,
             (Some(key), _) => {
-                let key = self.gateway.log_in(key, from)?;
+                let key = self.groups.gateway().log_in(key, from)?;
                 Some((key.principal.clone(), LoggedIn::Key(key.id)))
             }
             (None, Some(name)) => {
-                let principal = self.gateway.log_in_as(name, from)?;
+                let principal = self.groups.gateway().log_in_as(name, from)?;
                 Some((principal.clone(), LoggedIn::Certificate(principal)))
             }
-            (None, None) => return Err(self.gateway.refuse_login(CallerRefused::NothingShown, from)),
+            (None, None) => return Err(self.groups.gateway().refuse_login(CallerRefused::NothingShown, from)),
         };
         self.guest(from, login)
     }
@@ -85,8 +87,8 @@ impl Guests {
     /// # Errors
     /// See [`Guests::let_in`].
     pub fn let_in_by(&self, from: SocketAddr, proof: &Proof) -> Result<(Guest, Signature), ApiError> {
-        let (key, signature) = self.gateway.log_in_by(proof, from)?;
-        let asks = self.gateway.config().authentication;
+        let (key, signature) = self.groups.gateway().log_in_by(proof, from)?;
+        let asks = self.groups.gateway().config().authentication;
         let login = asks.then(|| (key.principal.clone(), LoggedIn::Key(key.id)));
         Ok((self.guest(from, login)?, signature))
     }
@@ -96,13 +98,13 @@ impl Guests {
         let admit = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {
-                None => self.gateway.on_behalf_of(Caller::Anyone(connection)),
+                None => self.groups.gateway().on_behalf_of(Caller::Anyone(connection)),
                 Some((principal, login)) => {
                     let by = match login {
                         LoggedIn::Key(id) => KnownBy::Key(*id),
                         LoggedIn::Certificate(_) => KnownBy::Certificate,
                     };
-                    self.gateway.admit_principal(path, principal.clone(), by, connection)?
+                    self.groups.gateway().admit_principal(path, principal.clone(), by, connection)?
                 }
             };
             Ok::<_, ApiError>(Errand { path, from, gateway })
@@ -110,6 +112,7 @@ impl Guests {
         let (looks, publishes, reads) = (admit(LOOKS)?, admit(PUBLISHES)?, admit(READS)?);
         Ok(Guest(Arc::new(Inner {
             services: self.services.clone(),
+            groups: self.groups.clone(),
             shared: self.shared.clone(),
             connection,
             login: login.map(|(_, login)| login),
@@ -130,6 +133,7 @@ type PublishLock = Arc<tokio::sync::Mutex<()>>;
 
 pub(super) struct Inner {
     services: Metering<Routes>,
+    pub groups: GroupManager,
     pub shared: Arc<Shared>,
     connection: Connection,
     login: Option<LoggedIn>,
@@ -293,7 +297,7 @@ impl Guest {
         let tenant = gateway.catalog().state().tenant_named(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
         // The stream does not matter for that.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
-        match gateway.region().route(gateway.shard_of_group(&id)) {
+        match gateway.region().route(self.0.groups.shard_of_group(&id)) {
             Route::Here(_) => Some(gateway.me().node),
             Route::There(node) => Some(node),
             Route::Nowhere => None,

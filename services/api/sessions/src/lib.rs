@@ -3,14 +3,14 @@
 //! Flows in: connections of another listener, what their clients show, and what these want of streams and of the services. Flows out: the same answers
 //! as at the client listener, through the same door, and within the same budgets. Must never do for a client what its grants do not let it.
 
-mod arrivals;
+pub mod arrivals;
 mod gaps;
-mod guest;
+pub mod guest;
 mod lane_index;
-mod publish;
-mod quotas;
-mod read;
-mod transact;
+pub mod publish;
+pub mod quotas;
+pub mod read;
+pub mod transact;
 
 pub use arrivals::{Arrival, arrivals};
 pub use guest::{Guest, Guests};

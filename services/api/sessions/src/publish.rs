@@ -9,9 +9,9 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::guest::Guest;
-use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::call_limits::BATCH_OVERHEAD;
+use meridian_gateway::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::call_limits::BATCH_OVERHEAD;
 
 impl Guest {
     /// Publishes a RecordBatch v2, and waits until it is stored as the stream wants it: no longer than `within`. Gives the offset of its first

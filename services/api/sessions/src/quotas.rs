@@ -6,9 +6,10 @@ use meridian_types::{StreamId, TenantId};
 use meridian_wire::Reason;
 
 use super::guest::Guest;
-use crate::gateway::quota_table::account::Payer;
-use crate::gateway::quota_table::limit::{FETCHING, Limit, PUBLISHING};
-use crate::quotas::holding::HELD_AT_MOST;
+use meridian_gateway::gateway::quota_table::account::Payer;
+use meridian_gateway::gateway::quota_table::limit::{FETCHING, Limit, PUBLISHING};
+use meridian_gateway::quotas::holding::HELD_AT_MOST;
+use meridian_gateway::quotas::counting::count_read;
 
 /// How long a guest that is far over a quota, or has one connection too many, waits before the next check.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,7 +74,7 @@ impl Guest {
     pub fn count_answered(&self, stream: StreamId, bytes: u64) {
         let gateway = self.0.reads.gateway();
         if let Some(row) = gateway.catalog().state().stream(stream) {
-            gateway.count_read((row.tenant, stream), bytes, 1);
+            count_read(gateway, (row.tenant, stream), bytes, 1);
         }
     }
 }

@@ -19,15 +19,16 @@ use meridian_wire::v1::stalled_transaction::State;
 
 use super::gaps::{LaneReader, ReadOutcome};
 use super::guest::Guest;
-use crate::gateway::Gateway;
-use crate::gateway::quota_table::limit::FETCHING;
-use crate::quotas::holding::HELD_AT_MOST;
-use crate::region::elsewhere::Lacking;
-use crate::region::extents::Extent;
-use crate::region::gather::Gathered;
-use crate::region::lane_read::{LaneBatch, damaged, read_with_room};
-use crate::region::lane_watch::{Grown, GrowthWatch};
-use crate::region::own_replicas::blocking;
+use meridian_gateway::Gateway;
+use meridian_gateway::gateway::quota_table::limit::FETCHING;
+use meridian_gateway::quotas::holding::HELD_AT_MOST;
+use meridian_reads::elsewhere::Lacking;
+use meridian_reads::extents::Extent;
+use meridian_reads::gather::Gathered;
+use meridian_reads::lane_read::{LaneBatch, damaged, read_with_room};
+use meridian_reads::lane_watch::{Grown, GrowthWatch};
+use meridian_reads::own_replicas::blocking;
+use meridian_reads::anywhere::read_anywhere;
 
 /// Read of a lane at once.
 const AT_ONCE: usize = 4 << 20;
@@ -125,20 +126,20 @@ impl Guest {
             })
             .collect();
         let allowed = parts.iter().map(|part| part.lane).filter(|lane| !refused.contains_key(&lane.stream));
-        let (here, elsewhere): (Vec<Lane>, Vec<Lane>) = allowed.partition(|lane| gateway.serves_lane(*lane));
+        let (here, elsewhere): (Vec<Lane>, Vec<Lane>) = allowed.partition(|lane| serves_lane(gateway, *lane));
         self.remember(gateway, &here);
-        let mut ends = gateway.ends_here(here).await;
+        let mut ends = ends_here(gateway, here).await;
         if !elsewhere.is_empty() {
-            ends.extend(gateway.ends_elsewhere(elsewhere).await);
+            ends.extend(ends_elsewhere(gateway, elsewhere).await);
         }
-        let unknown = |lane: Lane| Err(gateway.lane_unreachable(lane));
+        let unknown = |lane: Lane| Err(lane_unreachable(gateway, lane));
         let of = |part: &LanePart| match refused.get(&part.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
                 let ends = ends.get(&part.lane).cloned().unwrap_or_else(|| unknown(part.lane));
                 ends.map(|(start, stable, end)| {
-                    let start = gateway.first_kept(part.lane, start, end);
-                    (start, gateway.stable_offset(part.lane, stable, end).max(start), end)
+                    let start = first_kept(gateway, part.lane, start, end);
+                    (start, gateway.reads().stable_offset(part.lane, stable, end).max(start), end)
                 })
             }
         };
@@ -152,7 +153,7 @@ impl Guest {
             // Who waits for one of the others is told at once, and finds nothing.
             read_to.clear();
         }
-        let applied = |lane: &Lane| Some(gateway.host().get(gateway.shard_of(*lane)?)?.progress().applied);
+        let applied = |lane: &Lane| Some(gateway.host().get(gateway.reads().shard_of(*lane)?)?.progress().applied);
         read_to.extend(lanes.iter().filter_map(|lane| Some((*lane, applied(lane)?))));
     }
 
@@ -165,7 +166,7 @@ impl Guest {
         let LanePart { lane, from, bytes, only_stable } = *part;
         let is_blocked = stable <= from && stable < end;
         let transactions = |batches: &[LaneBatch]| match only_stable {
-            true => self.0.reads.gateway().transactions_to_report(lane, is_blocked, batches),
+            true => transactions_to_report(self.0.reads.gateway(), lane, is_blocked, batches),
             false => Vec::new(),
         };
         let nothing = move |start| GivenLane {
@@ -177,7 +178,7 @@ impl Guest {
             transactions: transactions(&[]),
             held: Box::new(()),
         };
-        if from < start && from < self.0.reads.gateway().first_untrimmed(lane) {
+        if from < start && from < self.0.reads.gateway().reads().first_untrimmed(lane) {
             return Ok(nothing(start));
         }
         // Events that this region has dropped may still be in another region.
@@ -232,7 +233,7 @@ impl Guest {
         {
             let read_to = self.0.read_to.lock();
             for lane in &wanted {
-                match gateway.shard_of(*lane).filter(|_| gateway.serves_lane(*lane)) {
+                match gateway.reads().shard_of(*lane).filter(|_| serves_lane(gateway, *lane)) {
                     Some(shard) => {
                         let seq = read_to.get(lane).copied().unwrap_or(Seq::ZERO);
                         let first = since.entry((lane.stream, shard)).or_insert(seq);
@@ -276,7 +277,7 @@ impl Guest {
             let gateway = self.0.looks.begin()?;
             let row = self.0.looks.stream(stream)?;
             gateway.check_ready()?;
-            gateway.extents_now(&row, since).await
+            extents_now(gateway, &row, since).await
         };
         found.await.map_err(|error| self.0.looks.refused(error))
     }
@@ -292,22 +293,22 @@ async fn until_any_of(mut watch: GrowthWatch, wanted: &BTreeSet<Lane>) {
     }
 }
 
-impl Gateway {
+
     /// Whether readers of a lane are served by this node's own replica.
-    fn serves_lane(&self, lane: Lane) -> bool {
-        self.shard_of(lane).is_some_and(|shard| self.region().serves(shard))
+    fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
+        gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves(shard))
     }
 
     /// What a reader of committed events is told with these batches. `is_blocked`: it has reached an open transaction.
     fn transactions_to_report(
-        &self,
+        gateway: &Gateway,
         lane: Lane,
         is_blocked: bool,
         batches: &[LaneBatch],
     ) -> Vec<(State, Offset)> {
-        let (placement, now) = (self.region().placement(), self.clock().now());
+        let (placement, now) = (gateway.region().placement(), gateway.clock().now());
         let mut found = Vec::new();
-        if is_blocked && self.is_stalled(lane) {
+        if is_blocked && is_stalled(gateway, lane) {
             // One notice for each lane, wherever the reader waits.
             found.push((State::Stalled, Offset::ZERO));
         }
@@ -326,8 +327,8 @@ impl Gateway {
     }
 
     /// Whether the lane's open transactions wait for an unreachable origin. Only a node with a replica knows whether a relay still feeds it.
-    fn is_stalled(&self, lane: Lane) -> bool {
-        let (notes, has_replica) = (self.world_notes(), self.serves_lane(lane));
+    fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
+        let (notes, has_replica) = (gateway.reads().world_notes(), serves_lane(gateway, lane));
         let now = notes.now();
         let stalls = notes.stalls.lock();
         match has_replica {
@@ -337,17 +338,17 @@ impl Gateway {
     }
 
     /// Where a lane begins for readers: what was trimmed is gone at once, though its place is freed later.
-    fn first_kept(&self, lane: Lane, start: Offset, end: Offset) -> Offset {
-        start.max(self.first_untrimmed(lane).min(end))
+    fn first_kept(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
+        start.max(gateway.reads().first_untrimmed(lane).min(end))
     }
 
-    fn lane_unreachable(&self, lane: Lane) -> ApiError {
-        self.shard_of(lane).map_or_else(|| self.not_ready(), |shard| self.shard_unreachable(shard))
+    fn lane_unreachable(gateway: &Gateway, lane: Lane) -> ApiError {
+        gateway.reads().shard_of(lane).map_or_else(|| gateway.not_ready(), |shard| gateway.reads().shard_unreachable(shard))
     }
 
     /// Where lanes begin and end in this node's replicas.
-    async fn ends_here(&self, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
-        let (reader, asked) = (self.host().reader(), lanes.clone());
+    async fn ends_here(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
+        let (reader, asked) = (gateway.host().reader(), lanes.clone());
         let read = blocking(move || {
             let ends = |lane: Lane| {
                 // Nothing was ever written to one that is not there.
@@ -360,15 +361,15 @@ impl Gateway {
     }
 
     /// The same at other nodes. Those that nobody in reach serves are not in it.
-    async fn ends_elsewhere(&self, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
+    async fn ends_elsewhere(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
         let mut by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
         lanes.into_iter().for_each(|lane| by_stream.entry(lane.stream).or_default().push(lane));
         let mut ends = BTreeMap::new();
         for (stream, lanes) in by_stream {
-            let shards: BTreeSet<ShardId> = lanes.iter().filter_map(|lane| self.shard_of(*lane)).collect();
-            match self.extents_in_reach(stream, shards, None, Duration::ZERO).await {
+            let shards: BTreeSet<ShardId> = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane)).collect();
+            match gateway.reads().extents_in_reach(stream, shards, None, Duration::ZERO).await {
                 Ok(gathered) => {
-                    let known = by_lane(gathered, |lane| self.shard_of(lane), lanes);
+                    let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
                     ends.extend(
                         known
                             .into_iter()
@@ -382,40 +383,40 @@ impl Gateway {
     }
 
     async fn extents_now(
-        &self,
+        gateway: &Gateway,
         row: &StreamRow,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneExtent>, ApiError> {
-        let (state, home) = (self.catalog().state(), self.host().home());
+        let (state, home) = (gateway.catalog().state(), gateway.host().home());
         let partitions = || (0..row.settings.partitions).map(Partition);
         let lanes: Vec<Lane> = state
             .regions()
             .flat_map(|region| region.origins())
             .flat_map(|origin| partitions().map(move |partition| Lane { stream: row.id, partition, origin }))
             .collect();
-        let shards = lanes.iter().filter_map(|lane| self.shard_of(*lane));
+        let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
         let (own, others): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
             shards.partition(|shard| shard.origin == home);
-        let mut confirmed = self.confirmed(row.id, own.clone()).await?;
+        let mut confirmed = gateway.reads().confirmed(row.id, own.clone()).await?;
         if since.is_some() {
-            confirmed = self.extents(row.id, own, since).await?;
+            confirmed = gateway.reads().extents(row.id, own, since).await?;
         }
-        let mut gathered = self.extents_in_reach(row.id, others, since, Duration::ZERO).await?;
+        let mut gathered = gateway.reads().extents_in_reach(row.id, others, since, Duration::ZERO).await?;
         gathered.parts.push(confirmed);
-        let known = by_lane(gathered, |lane| self.shard_of(lane), lanes);
+        let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
         // Events that this region should have, but has not, are not to be skipped by starting after them.
         let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
             missed.lane == *lane && (since.is_some() || missed.first < extent.start)
         };
-        let has_gaps = self.missed_of(row.id).iter().any(|gap| known.iter().any(|one| is_affected(one, gap)));
-        let lacking = &if has_gaps { self.lacking_since(row.id, since).await } else { Lacking::default() };
+        let has_gaps = gateway.reads().missed_of(row.id).iter().any(|gap| known.iter().any(|one| is_affected(one, gap)));
+        let lacking = &if has_gaps { gateway.reads().lacking_since(row.id, since).await } else { Lacking::default() };
         let exact = futures::stream::iter(known).map(
             |(lane, Extent { start, end, at, stable, bytes, .. })| async move {
-                let kept = self.first_kept(lane, start, end);
+                let kept = first_kept(gateway, lane, start, end);
                 let (start, at) = (lacking.first_available(lane, kept), at.max(kept));
                 let at = match (since, lacking.begin(lane, at).max(start)) {
                     (Some(_), earlier) if earlier < at => Some(earlier),
-                    (Some(since), _) if at < end => Some(self.first_from(lane, at, since).await?),
+                    (Some(since), _) if at < end => Some(first_from(gateway, lane, at, since).await?),
                     _ => None,
                 };
                 Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(kept), at, bytes })
@@ -425,24 +426,24 @@ impl Gateway {
     }
 
     /// The first event at a time or later, in a lane whose batch at `at` is the first to have one.
-    async fn first_from(&self, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
-        let read = || self.read_anywhere(lane, at, 1);
-        let (batches, _, _room) = read_with_room(&self.budgets().delivery, 1, read).await?;
+    async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
+        let read = || read_anywhere(gateway.reads(), lane, at, 1);
+        let (batches, _, _room) = read_with_room(&gateway.budgets().delivery, 1, read).await?;
         let Some(LaneBatch { base, batch, .. }) =
             batches.into_iter().find(|batch| batch.events > 0 && !batch.is_hidden())
         else {
             return Ok(at);
         };
-        let _opened = self.budgets().opened.acquire(BATCH_BYTES as u64).await;
+        let _opened = gateway.budgets().opened.acquire(BATCH_BYTES as u64).await;
         let find = move || {
             let mut records = decode(outside_transaction(batch), &Limits::STORED)
                 .map_err(|error| damaged(lane, base, &error))?;
             let found = records.find(|record| record.offset >= at && record.event.timestamp >= since);
             Ok::<_, ApiError>(found.map_or(at, |record| record.offset))
         };
-        tokio::task::spawn_blocking(find).await.map_err(|_| self.not_ready())?
+        tokio::task::spawn_blocking(find).await.map_err(|_| gateway.not_ready())?
     }
-}
+
 
 /// The extents of lanes. One that is not named is empty, unless its shard was not asked.
 fn by_lane(

@@ -20,9 +20,9 @@ impl Guest {
     ) -> Result<v1::TransactionResponse, ApiError> {
         let id = (!only_looks(&request)).then(|| request.id.clone());
         let answer = self.transact_if_allowed(request).await;
-        if let (Some(id), Ok(gateway)) = (id, self.0.publishes.begin()) {
+        if let (Some(id), Ok(_)) = (id, self.0.publishes.begin()) {
             let principal = self.principal().map(ToString::to_string).unwrap_or_default();
-            gateway.transaction_log().answered(&id, &principal, &answer);
+            self.0.groups.transaction_log().answered(&id, &principal, &answer);
         }
         answer.map_err(|error| self.0.publishes.refused(error))
     }
@@ -55,7 +55,8 @@ impl Guest {
         }
         let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();
         let is_privileged = gateway.sees(&Resource::Tenant(name));
-        gateway.ask_transactions(tenant, v1::TransactionRequest { principal, is_privileged, ..request }).await
+        let groups = self.0.groups.with_gateway(gateway.clone());
+        groups.ask_transactions(tenant, v1::TransactionRequest { principal, is_privileged, ..request }).await
     }
 
     /// Whether the guest may publish to a stream.

@@ -29,7 +29,7 @@ impl ByteBudget {
 
     /// The same budget for some who together hold no more than `bytes` of it, or one permit that is larger. They wait for each other first,
     /// and stand in nobody else's way meanwhile.
-    pub(crate) fn part(&self, bytes: u64) -> Arc<Self> {
+    pub fn part(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         let part = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
         Arc::new(Self { capacity: self.capacity, room: self.room.clone(), part })
@@ -69,7 +69,7 @@ impl ByteBudget {
     ///
     /// # Errors
     /// OVERLOADED.
-    pub(crate) async fn acquire_soon(&self, bytes: u64, what: &str) -> Result<BytePermit, ApiError> {
+    pub async fn acquire_soon(&self, bytes: u64, what: &str) -> Result<BytePermit, ApiError> {
         let taken = tokio::time::timeout(PATIENCE, self.acquire(bytes)).await;
         taken.ok().flatten().ok_or_else(|| {
             let limit = self.capacity;

@@ -5,11 +5,11 @@ use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES};
 use meridian_wire::{ApiError, Reason};
 
 /// The largest batch, and the message around it.
-pub(crate) const MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
+pub const MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
 /// What a batch takes in the queues of its shard and of the writer besides its bytes.
-pub(crate) const BATCH_OVERHEAD: u64 = 2048;
+pub const BATCH_OVERHEAD: u64 = 2048;
 /// A Publish reserves for so many batches; the rest is returned once it is decoded.
-pub(crate) const PUBLISH_BATCHES: u64 = 32;
+pub const PUBLISH_BATCHES: u64 = 32;
 /// The largest cursor, at 16 bytes a lane, and the message around it.
 const SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
 /// A range of each of the most lanes, at 48 bytes, and the message around it.
@@ -26,7 +26,7 @@ const FREE_BYTES: u64 = 64 * 1024;
 
 /// A kind of call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Call {
+pub enum Call {
     /// One message of events.
     Publish,
     /// Messages with a batch each.

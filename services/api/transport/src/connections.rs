@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
 
 use crate::metrics::Metrics;
-use crate::transport::receive_buffer::ReceiveBuffers;
+use crate::receive_buffer::ReceiveBuffers;
 
 /// How long a listener waits when the system refuses it a connection.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -62,17 +62,17 @@ struct State {
 
 impl Connection {
     /// One of another server than this module's own.
-    pub(crate) fn from_address(remote: SocketAddr) -> Self {
+    pub fn from_address(remote: SocketAddr) -> Self {
         Self(Arc::new(State { remote: Some(remote), ..State::default() }))
     }
 
     /// Whether it is encrypted, and so gets too old one day.
-    pub(crate) fn is_encrypted(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         self.0.is_encrypted
     }
 
     /// The certificate that the client has shown. While the connection lives it is valid.
-    pub(crate) fn certificate(&self) -> Option<&PeerCertificate> {
+    pub fn certificate(&self) -> Option<&PeerCertificate> {
         self.0.certificate.as_ref()
     }
 
@@ -82,7 +82,7 @@ impl Connection {
     }
 
     /// Has it hold one of these places. False: there is none for it, or none any more.
-    pub(crate) fn seat(&self, places: &Arc<Places>) -> bool {
+    pub fn seat(&self, places: &Arc<Places>) -> bool {
         places.seat(&mut self.0.seats.lock())
     }
 
@@ -92,7 +92,7 @@ impl Connection {
     }
 
     /// What a stream on it is to end with by now.
-    pub(crate) fn end(&self) -> Option<ApiError> {
+    pub fn end(&self) -> Option<ApiError> {
         let is_too_old = self.0.is_too_old.load(Ordering::Relaxed);
         is_too_old.then(|| {
             let message = "this connection is older than `tls.connection_age`; reconnect and resume from your last position";
@@ -112,7 +112,7 @@ impl Connection {
     }
 
     /// The address at its other end.
-    pub(crate) fn remote_address(&self) -> Option<SocketAddr> {
+    pub fn remote_address(&self) -> Option<SocketAddr> {
         self.0.remote
     }
 
@@ -240,12 +240,12 @@ pub struct NewConnection {
 
 impl NewConnection {
     /// Whether it only waits to be told that there is no place for it.
-    pub(crate) fn is_refused(&self) -> bool {
+    pub fn is_refused(&self) -> bool {
         self.refused_at.is_some()
     }
 
     /// Waits until it is known what the client speaks. None: it was not understood, which `tls` has told it, or it is gone.
-    pub(crate) async fn greet(self, tls: &ServerTls) -> Option<ClientStream> {
+    pub async fn greet(self, tls: &ServerTls) -> Option<ClientStream> {
         let from = self.stream.peer_addr().ok()?;
         let greeted = tls.accept(self.stream, from);
         let stream = match self.refused_at {
@@ -288,7 +288,7 @@ impl ClientStream {
     }
 
     /// What its requests have in their extensions.
-    pub(crate) fn connection(&self) -> &Connection {
+    pub fn connection(&self) -> &Connection {
         &self.connection
     }
 }

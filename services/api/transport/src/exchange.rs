@@ -21,7 +21,7 @@ const TOO_SLOW: Reason = Reason::ENHANCE_YOUR_CALM;
 
 /// Resets a call whose client does not read its response; in the request's extensions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reset(Arc<Fate>);
+pub struct Reset(Arc<Fate>);
 
 #[derive(Debug, Default)]
 struct Fate {

@@ -3,16 +3,18 @@
 //! Flows in: TCP connections, encrypted or not. Flows out: requests whose messages have room, and answers as fast as clients take them. Must never
 //! know what a call means beyond how large its messages may be.
 
-pub(crate) mod byte_budget;
-pub(crate) mod call_limits;
-pub(crate) mod connections;
-pub(crate) mod exchange;
-pub(crate) mod listener;
-pub(crate) mod metering;
+pub mod byte_budget;
+pub mod call_limits;
+pub mod connections;
+pub mod exchange;
+pub mod listener;
+pub mod metering;
 mod misdirected;
-pub(crate) mod receive_buffer;
-pub(crate) mod request_body;
-pub(crate) mod request_messages;
-pub(crate) mod response_body;
-pub(crate) mod response_stream;
-pub(crate) mod revocable_body;
+mod receive_buffer;
+mod request_body;
+pub mod request_messages;
+pub mod response_body;
+pub mod response_stream;
+pub mod revocable_body;
+pub mod metrics;
+pub mod pages;

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::Service;
 
-use crate::transport::connections::{Connection, NewConnection};
-use crate::transport::exchange::exchange;
-use crate::transport::misdirected::Misdirected;
+use crate::connections::{Connection, NewConnection};
+use crate::exchange::exchange;
+use crate::misdirected::Misdirected;
 
 /// A connection that is idle for so long is pinged,
 const ASK_AFTER: Duration = Duration::from_secs(15);

@@ -15,10 +15,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::transport::connections::{ConnectionPlaces, accept};
-use crate::transport::exchange::{Reset, Unsent};
-use crate::transport::response_body::ResponseBody;
-use crate::transport::response_stream::{in_order, response_stream};
+use crate::connections::{ConnectionPlaces, accept};
+use crate::exchange::{Reset, Unsent};
+use crate::response_body::ResponseBody;
+use crate::response_stream::{in_order, response_stream};
 
 const AGE: Duration = Duration::from_millis(300);
 const LIMITS: HttpLimits = HttpLimits { window: 1 << 20, frame: 16 * 1024, requests: 16, age: AGE };

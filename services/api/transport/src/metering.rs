@@ -13,16 +13,16 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 
 use crate::metrics::Metrics;
-use crate::transport::byte_budget::{ByteBudget, RETRY_AFTER};
-use crate::transport::call_limits::Call;
-use crate::transport::connections::Connection;
-use crate::transport::exchange::Unsent;
-use crate::transport::request_body::RequestBody;
-use crate::transport::request_messages::RequestMessages;
-use crate::transport::response_body::ResponseBody;
+use crate::byte_budget::{ByteBudget, RETRY_AFTER};
+use crate::call_limits::Call;
+use crate::connections::Connection;
+use crate::exchange::Unsent;
+use crate::request_body::RequestBody;
+use crate::request_messages::RequestMessages;
+use crate::response_body::ResponseBody;
 
 /// The client's deadline, in gRPC's form: up to eight digits and a unit.
-pub(crate) fn patience(headers: &HeaderMap) -> Option<Duration> {
+pub fn patience(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let is_number = (1..=8).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit());
@@ -56,7 +56,7 @@ pub struct MeteringLayer {
 
 impl MeteringLayer {
     /// For so many requests at once, with `budget` for their messages.
-    pub(crate) fn new(limit: usize, budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(limit: usize, budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
         Self { limit, places: Arc::new(Semaphore::new(limit)), budget, metrics }
     }
 

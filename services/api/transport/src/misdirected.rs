@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::transport::connections::Connection;
+use crate::connections::Connection;
 
 /// How long it is not said again. They connect anew at once.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::transport::connections::{ConnectionPlaces, accept};
+    use crate::connections::{ConnectionPlaces, accept};
 
     async fn that_begins(with: &[u8]) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,24 +1,12 @@
-//! Lists of streams, in pages that fit a client's message limit.
+//! Splits lists into pages that fit a client's message limit.
 
-use meridian_metadata::catalog::StreamRow;
-use meridian_wire::{Message, v1};
+use meridian_wire::Message;
 
 /// The size of a page: gRPC clients take 4 MiB by default, and labels may be long.
-pub(crate) const PAGE_BYTES: usize = 3 << 20;
-
-/// A stream's message.
-pub(crate) fn message(tenant: &str, row: &StreamRow) -> v1::Stream {
-    v1::Stream {
-        id: row.id.0,
-        name: Some(v1::StreamRef { tenant: tenant.to_owned(), stream: row.name.to_string() }),
-        settings: Some((&row.settings).into()),
-        created_at_ms: row.created_at.0,
-        version: row.version,
-    }
-}
+pub const PAGE_BYTES: usize = 3 << 20;
 
 /// What is left of a page.
-pub(crate) struct PageRoom {
+pub struct PageRoom {
     rows: usize,
     bytes: usize,
 }

@@ -18,9 +18,9 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 
 use crate::metrics::Metrics;
-use crate::transport::byte_budget::{ByteBudget, BytePermit, RETRY_AFTER};
-use crate::transport::call_limits::Call;
-use crate::transport::request_messages::{RequestMessage, RequestMessages};
+use crate::byte_budget::{ByteBudget, BytePermit, RETRY_AFTER};
+use crate::call_limits::Call;
+use crate::request_messages::{RequestMessage, RequestMessages};
 
 /// A message must be complete within this after its permit was given, and a second more for each mebibyte; so must a
 /// request of one message.
@@ -289,7 +289,7 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
-    use crate::transport::call_limits::{BATCH_OVERHEAD, MESSAGE_BYTES, PUBLISH_BATCHES};
+    use crate::call_limits::{BATCH_OVERHEAD, MESSAGE_BYTES, PUBLISH_BATCHES};
 
     /// The parts of a body, which then ends, or does not.
     struct Parts(VecDeque<Bytes>, bool);

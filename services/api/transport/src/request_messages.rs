@@ -12,11 +12,11 @@ use meridian_wire::{ApiError, Message, Reason};
 use parking_lot::Mutex;
 use tonic::{Extensions, Request, Status, Streaming};
 
-use crate::transport::byte_budget::BytePermit;
+use crate::byte_budget::BytePermit;
 
 /// A message and its permit, which is to be held for as long as the message is.
 #[derive(Debug, Default)]
-pub(crate) struct RequestMessage {
+pub struct RequestMessage {
     /// Its bytes, in a buffer of their own.
     pub bytes: Bytes,
     /// Its permit.
@@ -28,7 +28,7 @@ pub(crate) type Hold = BoxFuture<'static, Result<(), ApiError>>;
 
 /// The complete messages of a request that were not read yet; in its extensions.
 #[derive(Clone, Default)]
-pub(crate) struct RequestMessages(Arc<Mutex<Between>>);
+pub struct RequestMessages(Arc<Mutex<Between>>);
 
 #[derive(Default)]
 struct Between {
@@ -63,7 +63,7 @@ impl RequestMessages {
 }
 
 /// The messages of a client's stream.
-pub(crate) struct RequestStream<T> {
+pub struct RequestStream<T> {
     /// tonic's stream: an empty message for each that is complete.
     news: Streaming<T>,
     received: RequestMessages,

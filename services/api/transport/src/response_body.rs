@@ -13,9 +13,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::exchange::Unsent;
-use crate::transport::response_stream::Unfetched;
+use crate::byte_budget::BytePermit;
+use crate::exchange::Unsent;
+use crate::response_stream::Unfetched;
 
 /// The largest piece.
 const PIECE: usize = 64 * 1024;
@@ -29,7 +29,7 @@ type Framed = (Bytes, BytePermit);
 /// Messages that bypass tonic, whose buffer keeps the size of the largest for as long as the stream lives; in a
 /// response's extensions. They precede what tonic encodes.
 #[derive(Clone)]
-pub(crate) struct ResponseMessages(Arc<Mutex<Option<BoxStream<'static, Framed>>>>);
+pub struct ResponseMessages(Arc<Mutex<Option<BoxStream<'static, Framed>>>>);
 
 impl ResponseMessages {
     pub fn new(messages: impl Stream<Item = Framed> + Send + 'static) -> Self {
@@ -39,7 +39,7 @@ impl ResponseMessages {
 
 /// The permit that a response holds until it was sent; in its extensions.
 #[derive(Clone)]
-pub(crate) struct ResponseMemory(Arc<Mutex<Option<(BytePermit, Unfetched)>>>);
+pub struct ResponseMemory(Arc<Mutex<Option<(BytePermit, Unfetched)>>>);
 
 impl ResponseMemory {
     pub fn new(room: BytePermit, unfetched: Unfetched) -> Self {
@@ -171,7 +171,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::transport::byte_budget::ByteBudget;
+    use crate::byte_budget::ByteBudget;
 
     struct Chunks(Vec<Bytes>);
 

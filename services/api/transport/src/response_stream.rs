@@ -10,10 +10,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::metrics::Metrics;
-use crate::transport::exchange::Reset;
+use crate::exchange::Reset;
 
 /// The sending side. Dropped without [`ResponseStream::end`], the stream ends with OK.
-pub(crate) struct ResponseStream<T> {
+pub struct ResponseStream<T> {
     /// Queues an answer. The stream ends only when every clone and permit of it is gone.
     pub answers: mpsc::Sender<T>,
     last: oneshot::Sender<Status>,
@@ -36,11 +36,11 @@ impl Drop for Over {
 }
 
 /// The status that ends a stream, if it is an error.
-pub(crate) type StreamEnd = BoxStream<'static, Status>;
+pub type StreamEnd = BoxStream<'static, Status>;
 
 /// A queue for so many responses: its sender, its receiver, and the status that follows. Once it has ended, a client that reads
 /// nothing for as long as `patience` is reset.
-pub(crate) fn response_stream<T: Send + 'static>(
+pub fn response_stream<T: Send + 'static>(
     queue: usize,
     reset: Option<Reset>,
     patience: Duration,
@@ -52,7 +52,7 @@ pub(crate) fn response_stream<T: Send + 'static>(
 }
 
 /// The queued responses, then the status.
-pub(crate) fn in_order<T: Send + 'static>(
+pub fn in_order<T: Send + 'static>(
     queued: ReceiverStream<T>,
     end: StreamEnd,
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
@@ -60,12 +60,12 @@ pub(crate) fn in_order<T: Send + 'static>(
 }
 
 /// Dropped once a response was read.
-pub(crate) struct Unfetched(
+pub struct Unfetched(
     #[allow(dead_code, reason = "what counts is when it is dropped")] oneshot::Sender<Infallible>,
 );
 
 /// Resets the call of a client that does not read its response in time: others need the memory.
-pub(crate) fn reset_unless_fetched(within: Duration, reset: Option<Reset>) -> Unfetched {
+pub fn reset_unless_fetched(within: Duration, reset: Option<Reset>) -> Unfetched {
     let (alive, gone) = oneshot::channel();
     tokio::spawn(async move {
         if tokio::time::timeout(within, gone).await.is_err()

@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::transport::exchange::Reset;
+use crate::exchange::Reset;
 
 /// See the module.
-pub(crate) struct RevocableBody {
+pub struct RevocableBody {
     /// None: it was given up.
     inner: Arc<Mutex<Option<TonicBody>>>,
     /// How often the server asked for more.

@@ -12,12 +12,12 @@ use meridian_wire::v1;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::gateway::Gateway;
-use crate::gateway::quota_table::Accounts;
-use crate::gateway::quota_table::account::Account;
-use crate::gateway::quota_table::allowance::{Allowance, Around};
-use crate::gateway::quota_table::limit::Limit;
-use crate::metrics::QuotaLabel;
+use crate::usage::meter::UsageMeter;
+use meridian_gateway::gateway::quota_table::Accounts;
+use meridian_gateway::gateway::quota_table::account::Account;
+use meridian_gateway::gateway::quota_table::allowance::{Allowance, Around};
+use meridian_gateway::gateway::quota_table::limit::Limit;
+use meridian_transport::metrics::QuotaLabel;
 
 /// How often the books are asked, and the gauges set.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -40,38 +40,38 @@ struct Sharing {
     telling: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
-impl Gateway {
+
     /// Has quotas hold at this node, for ever.
-    pub async fn keep_quotas(self) {
-        tokio::join!(Box::pin(self.keep_sharing()), Box::pin(self.keep_asking_books()));
+    pub async fn keep_quotas(meter: UsageMeter) {
+        tokio::join!(Box::pin(keep_sharing(&meter)), Box::pin(keep_asking_books(&meter)));
     }
 
-    async fn keep_sharing(&self) {
-        let (mut changed, mut version, mut sharing) = (self.catalog().changed(), None, Sharing::default());
+    async fn keep_sharing(meter: &UsageMeter) {
+        let (mut changed, mut version, mut sharing) = (meter.catalog().changed(), None, Sharing::default());
         let mut looks = interval(TELL_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let state = self.catalog().state();
+            let state = meter.catalog().state();
             let present = Some(state.billing().quota_version());
             if std::mem::replace(&mut version, present) != present {
-                self.follow_quotas(&state);
-                self.share_quotas(&mut sharing);
+                follow_quotas(meter, &state);
+                share_quotas(meter, &mut sharing);
             }
             drop(state);
             tokio::select! {
                 Ok(()) = changed.changed() => {}
-                _ = looks.tick(), if !self.quota_table().is_empty() => self.share_quotas(&mut sharing),
+                _ = looks.tick(), if !meter.gateway().quota_table().is_empty() => share_quotas(meter, &mut sharing),
                 else => return,
             }
         }
     }
 
     /// Puts the catalog's quotas in the place of those that held.
-    fn follow_quotas(&self, state: &Catalog) {
-        let (table, metrics) = (self.quota_table(), self.metrics());
+    fn follow_quotas(meter: &UsageMeter, state: &Catalog) {
+        let (table, metrics) = (meter.gateway().quota_table(), meter.metrics());
         let (before, now) = (table.accounts(), table.now());
         let account = |subject: &str, quota: &v1::Quota, before: Option<&Arc<Account>>| {
-            Arc::new(Account::new(subject, quota, before.map(Arc::as_ref), self.budgets(), now))
+            Arc::new(Account::new(subject, quota, before.map(Arc::as_ref), meter.gateway().budgets(), now))
         };
         let tenants = state.billing().tenant_quotas().map(|(id, quota)| {
             (id, account(&format!("tenant:{}", quota.tenant), quota, before.tenants.get(&id)))
@@ -100,18 +100,18 @@ impl Gateway {
                 }
             }
         }
-        self.show_used(&accounts);
+        show_used(meter, &accounts);
     }
 
     /// Computes this node's shares, and tells the others what it uses.
-    fn share_quotas(&self, sharing: &mut Sharing) {
-        let (table, me, home) = (self.quota_table(), self.me().node, self.host().home().region);
+    fn share_quotas(meter: &UsageMeter, sharing: &mut Sharing) {
+        let (table, me, home) = (meter.gateway().quota_table(), meter.me().node, meter.host().home().region);
         let (accounts, heard, now) = (table.accounts(), table.heard(), table.now());
         let passed = now.saturating_sub(std::mem::replace(&mut sharing.looked_at, now));
-        let state = self.catalog().state();
+        let state = meter.catalog().state();
         let neighbours = state.nodes().filter(|node| node.region == home).map(|node| node.id);
         let neighbours: Vec<NodeId> =
-            neighbours.filter(|id| *id != me && self.region().is_live(*id)).collect();
+            neighbours.filter(|id| *id != me && meter.region().is_live(*id)).collect();
         let mut demands = Vec::new();
         for allowance in accounts.allowances() {
             let (mut others, mut before) = (Vec::new(), 0);
@@ -126,18 +126,18 @@ impl Gateway {
             let looked = allowance.look(&around, now, passed);
             demands.extend(looked.demand);
             if looked.limited > 0 || !looked.waited.is_zero() {
-                let (metrics, label) = (self.metrics(), label(allowance));
+                let (metrics, label) = (meter.metrics(), label(allowance));
                 metrics.quota_limited.get_or_create(&label).inc_by(looked.limited);
                 metrics.quota_waited_seconds.get_or_create(&label).inc_by(looked.waited.as_secs_f64());
             }
         }
         if std::mem::replace(&mut sharing.has_told, !demands.is_empty()) || sharing.has_told {
-            self.tell_neighbours(&neighbours, demands, sharing);
+            tell_neighbours(meter, &neighbours, demands, sharing);
         }
     }
 
     fn tell_neighbours(
-        &self,
+        meter: &UsageMeter,
         neighbours: &[NodeId],
         mut demands: Vec<v1::QuotaDemand>,
         sharing: &mut Sharing,
@@ -149,9 +149,9 @@ impl Gateway {
         sharing.telling.retain(|_, telling| !telling.is_finished());
         for &node in neighbours {
             sharing.telling.entry(node).or_insert_with(|| {
-                let (gateway, demands) = (self.clone(), demands.clone());
+                let (meter, demands) = (meter.clone(), demands.clone());
                 tokio::spawn(async move {
-                    if let Err(error) = gateway.peers().tell_demand(node, demands).await {
+                    if let Err(error) = meter.reads().peers().tell_demand(node, demands).await {
                         tracing::debug!(%node, ?error, "failed to send quota usage to a node");
                     }
                 })
@@ -159,21 +159,21 @@ impl Gateway {
         }
     }
 
-    async fn keep_asking_books(&self) {
+    async fn keep_asking_books(meter: &UsageMeter) {
         loop {
             sleep(ASK_EVERY).await;
-            let accounts = self.quota_table().accounts();
+            let accounts = meter.gateway().quota_table().accounts();
             if !accounts.is_empty() {
                 // What they said last holds until they answer again.
-                let _ = self.ask_books(&accounts).await.inspect_err(|error| {
+                let _ = ask_books(meter, &accounts).await.inspect_err(|error| {
                     tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
                 });
-                self.show_used(&self.quota_table().accounts());
+                show_used(meter, &meter.gateway().quota_table().accounts());
             }
         }
     }
 
-    async fn ask_books(&self, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
+    async fn ask_books(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
         let mut booked: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
         for (tenant, account) in &accounts.tenants {
             let limits = [Limit::Stored, Limit::Mirrored].into_iter().filter_map(|it| account.allowance(it));
@@ -182,8 +182,8 @@ impl Gateway {
         if booked.is_empty() {
             return Ok(());
         }
-        let (region, month) = (self.host().home().region, Month::of(self.clock().now()));
-        self.with_books(move |books| {
+        let (region, month) = (meter.host().home().region, Month::of(meter.clock().now()));
+        meter.with_books(move |books| {
             for (tenant, allowance) in booked {
                 allowance.book(match allowance.which {
                     Limit::Stored => books.stored_bytes(tenant, region),
@@ -195,7 +195,7 @@ impl Gateway {
     }
 
     /// Sets the gauges of the limits that are used most.
-    fn show_used(&self, accounts: &Accounts) {
+    fn show_used(meter: &UsageMeter, accounts: &Accounts) {
         let ratio = |allowance: &Allowance| match (allowance.standing().used?, allowance.limit) {
             (_, 0) => Some(1.0),
             (used, limit) => Some(used as f64 / limit as f64),
@@ -203,6 +203,6 @@ impl Gateway {
         let mut all: Vec<_> = accounts.allowances().filter_map(|it| Some((it, ratio(it)?))).collect();
         all.sort_by(|one, other| other.1.total_cmp(&one.1));
         let shown = all.into_iter().take(SHOWN).map(|(allowance, ratio)| (label(allowance), ratio));
-        self.metrics().quota_used_ratio.set(shown.collect());
+        meter.metrics().quota_used_ratio.set(shown.collect());
     }
-}
+

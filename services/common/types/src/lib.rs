@@ -2,6 +2,8 @@
 //!
 //! These types perform no I/O and do not depend on a protocol. Functions that need the time take it as an argument.
 
+#![warn(missing_docs)]
+
 mod clock;
 mod cursor;
 mod hlc;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_access::{Proof, Signature};
-use meridian_gateway::{GivenLane, Guest, LaneExtent, LanePart, Traffic};
+use meridian_sessions::{GivenLane, Guest, LaneExtent, LanePart, Traffic};
 use meridian_kafka::{
     Broker, Bus, Caller, Extent, Flow, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView,
     Wanted, World,

@@ -8,7 +8,7 @@ mod views;
 
 use std::sync::Arc;
 
-use meridian_gateway::Guests;
+use meridian_sessions::Guests;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
 use meridian_region::Region;

@@ -24,7 +24,11 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _};
 use http_body::{Frame, SizeHint};
 use meridian_access::Permission;
-use meridian_gateway::{Metrics, accepted, admit_operator};
+use meridian_admin::operate::gauges::collect_metrics;
+use meridian_gateway::admission::key_use::note_used;
+use meridian_transport::metrics::Metrics;
+use meridian_transport::connections::accepted;
+use meridian_gateway::admission::credentials::admit_operator;
 use meridian_metadata::CatalogHandle;
 use meridian_region::{Region, nodes_elsewhere};
 use meridian_types::Clock;
@@ -180,17 +184,17 @@ async fn known_only(State(admin): State<Admin>, request: Request, next: Next) ->
     let state = admin.catalog.state();
     let error = match admit_operator(&state, admin.clock.now(), request.headers(), permission) {
         Ok(key) => {
-            if let Some((gateway, ..)) = &*admin.serving.read() {
-                gateway.note_used(&state, key);
+            if let Some((services, ..)) = &*admin.serving.read() {
+                note_used(services.gateway(), &state, key);
             }
             return next.run(request).await;
         }
         Err(error) => error,
     };
     if let Some(ConnectInfo(CameFrom(from))) = request.extensions().get::<ConnectInfo<CameFrom>>()
-        && let Some((gateway, ..)) = &*admin.serving.read()
+        && let Some((services, ..)) = &*admin.serving.read()
     {
-        gateway.note_admin_refusal(request.uri().path(), *from, &error);
+        services.gateway().note_admin_refusal(request.uri().path(), *from, &error);
     }
     let status = match error.reason {
         Reason::PermissionDenied => StatusCode::FORBIDDEN,
@@ -208,7 +212,7 @@ async fn known_only(State(admin): State<Admin>, request: Request, next: Next) ->
 }
 
 async fn ready(State(admin): State<Admin>) -> impl IntoResponse {
-    let is_ready = admin.serving.read().as_ref().is_some_and(|(gateway, ..)| gateway.is_ready());
+    let is_ready = admin.serving.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
     if is_ready {
         return (StatusCode::OK, "ready\n".to_owned());
     }
@@ -227,8 +231,8 @@ pub(super) async fn metrics_text(serving: &Serving, metrics: &Metrics, tls: &Nod
     tls.collect(metrics);
     process::collect(metrics, data);
     let serving = serving.read().clone();
-    if let Some((gateway, _)) = serving {
-        gateway.collect_metrics().await;
+    if let Some((services, _)) = serving {
+        collect_metrics(&services).await;
     }
     metrics.encode()
 }

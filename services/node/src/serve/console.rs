@@ -17,7 +17,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use meridian_access::{Session, SessionToken, Sessions};
 use meridian_console::{Cookies, OwnRequests, PAGE_HEADERS, is_loopback, page};
-use meridian_gateway::BrowserCalls;
+use meridian_gateway::browser_calls::BrowserCalls;
 use meridian_metadata::CatalogHandle;
 use meridian_types::Clock;
 use meridian_wire::{ApiError, Reason, endpoint};
@@ -172,7 +172,7 @@ async fn log_in(
     let Some(cookie) = cookie(&headers, &new.reveal()) else {
         return refused(StatusCode::UNAUTHORIZED, NO_COOKIES);
     };
-    let gateway = console.0.serving.read().as_ref().map(|(gateway, ..)| gateway.clone());
+    let gateway = console.0.serving.read().as_ref().map(|(admin, ..)| admin.gateway().clone());
     let Some(gateway) = gateway else { return refused(StatusCode::SERVICE_UNAVAILABLE, starting().message) };
     let key = match gateway.log_in(&api_key, from) {
         Ok(key) => key,

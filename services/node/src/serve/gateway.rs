@@ -9,10 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use meridian_gateway::{
-    BrowserCalls, ConnectionPlaces, Environment, Gateway, GatewayConfig, GatewayParts, Health, HttpLimits,
-    accept, routes, serve as serve_clients,
-};
+use meridian_gateway::browser_calls::BrowserCalls;
+use meridian_transport::connections::{ConnectionPlaces, accept};
+use meridian_gateway::{Environment, Gateway, GatewayConfig};
+use meridian_transport::listener::{HttpLimits, serve as serve_clients};
+use meridian_admin::access::new_key::{allow_scram, until_scram_is_allowed};
+use meridian_admin::admin::Admin;
+use meridian_admin::operate::overview::samples::keep_samples;
+use meridian_gateway::admission::key_use::keep_noting_keys;
+use meridian_groups::forget::keep_logs_of_groups_short;
+use meridian_groups::manager::GroupManager;
+use meridian_groups::queue::wake::keep_queues_going;
+use meridian_metering::billing::state::Billing;
+use meridian_metering::billing::watch::keep_watching_budgets;
+use meridian_metering::quota_task::keep_quotas;
+use meridian_metering::usage::meter::UsageMeter;
+use meridian_reads::context::{NodeComponents, NodeContext};
+use meridian_reads::reads::Reads;
 use meridian_mirror::Links;
 use meridian_shard::ShardHost;
 use tokio::task::{JoinHandle, JoinSet};
@@ -22,6 +35,7 @@ use tower::Layer as _;
 use super::error::ServeError;
 use super::kafka;
 use super::listeners::{ForClients, ended};
+use super::routes::{Health, routes};
 use super::surroundings::NodeSurroundings;
 use super::{Node, Serving};
 use crate::config::{ConsoleSection, WhenFull};
@@ -40,11 +54,10 @@ const OWNER_WITHIN: Duration = Duration::from_secs(5);
 /// How long a node that stops waits for what is under way.
 const DRAIN_WITHIN: Duration = Duration::from_secs(5);
 
-/// The gateway of a node.
-pub(super) fn gateway(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, serving: &Serving) -> Gateway {
+/// Builds the API services. The returned handle leads to all of them.
+pub(super) fn services(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, serving: &Serving) -> Admin {
     let limits = &node.config.limits;
-    Gateway::new(
-        GatewayParts {
+    let context = NodeContext::new(NodeComponents {
             me: node.me.clone(),
             catalog: node.catalog.clone(),
             host: host.clone(),
@@ -56,7 +69,9 @@ pub(super) fn gateway(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, se
             metrics: node.metrics.clone(),
             traces: node.traces.clone(),
             surroundings: Arc::new(NodeSurroundings::new(node, serving)),
-        },
+    });
+    let gateway = Gateway::new(
+        Reads::new(context, node.config.storage.when_full == WhenFull::DropOldest),
         GatewayConfig {
             request_bytes: limits.publish_bytes_in_flight.0,
             requests: limits.requests,
@@ -64,14 +79,14 @@ pub(super) fn gateway(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, se
             subscribers: limits.subscribers,
             subscriber_buffer_bytes: limits.subscriber_buffer_bytes.0 as usize,
             latest_by_key_bytes: limits.latest_by_key_bytes.0,
-            group_bytes: limits.group_bytes.0,
             slow_reader: limits.slow_reader.into(),
             authentication: node.config.auth.required,
             client_certificates: node.config.tls.client_ca.is_some(),
-            drops_oldest: node.config.storage.when_full == WhenFull::DropOldest,
             environment: environment(&node.config.console),
         },
-    )
+    );
+    let groups = GroupManager::new(gateway.clone(), limits.group_bytes.0);
+    Admin::new(groups, Billing::new(UsageMeter::new(gateway)))
 }
 
 /// What the cluster is called, if it is called something.
@@ -82,7 +97,7 @@ fn environment(console: &ConsoleSection) -> Option<Environment> {
 
 /// The listeners for clients, and what goes on beside them.
 pub(super) struct Clients {
-    gateway: Gateway,
+    admin: Admin,
     browsers: BrowserCalls,
     health: Health,
     server: JoinHandle<Result<(), Infallible>>,
@@ -98,21 +113,23 @@ impl Clients {
     ///
     /// # Errors
     /// A build that is broken.
-    pub async fn start(node: &Node, gateway: Gateway, listeners: ForClients) -> Result<Self, ServeError> {
+    pub async fn start(node: &Node, admin: Admin, listeners: ForClients) -> Result<Self, ServeError> {
         let mut beside = JoinSet::new();
-        beside.spawn(gateway.clone().keep_looking_at_growth());
-        beside.spawn(gateway.clone().watch_deletions());
+        let (gateway, groups, billing) = (admin.gateway(), admin.groups(), admin.billing());
         beside.spawn(gateway.clone().keep_audit());
-        beside.spawn(gateway.clone().keep_samples());
-        beside.spawn(gateway.clone().keep_queues_going());
-        beside.spawn(gateway.clone().keep_logs_of_groups_short());
-        beside.spawn(gateway.clone().keep_transactions_ending());
-        beside.spawn(gateway.clone().keep_looking_for_missed());
-        beside.spawn(gateway.clone().keep_quotas());
-        beside.spawn(gateway.clone().keep_metering());
-        beside.spawn(gateway.clone().keep_watching_budgets());
+        beside.spawn(groups.clone().keep_transactions_ending());
+        beside.spawn(keep_queues_going(groups.clone()));
+        beside.spawn(keep_logs_of_groups_short(groups.clone()));
+        beside.spawn(keep_quotas(billing.meter().clone()));
+        beside.spawn(billing.meter().clone().keep_metering());
+        beside.spawn(keep_watching_budgets(billing.clone()));
+        beside.spawn(admin.clone().keep_looking_at_growth());
+        beside.spawn(admin.clone().watch_deletions());
+        beside.spawn(admin.clone().keep_looking_for_missed());
+        beside.spawn(admin.clone().watch_stalls());
+        beside.spawn(keep_samples(admin.clone()));
         let (routes, health) =
-            routes(&gateway).await.map_err(|error| ServeError::Server(error.to_string()))?;
+            routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
         let (open, close) = (CancellationToken::new(), CancellationToken::new());
         let limits = &node.config.limits;
         let window = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);
@@ -123,12 +140,12 @@ impl Clients {
         let kafka = kafka::serve(
             node,
             listeners.kafka,
-            (&gateway, routes.clone()),
+            (groups, routes.clone()),
             &places,
             [open.clone(), close.clone()],
         );
         let incoming = accept(listeners.client, "client", places, node.metrics.clone());
-        let browsers = BrowserCalls::new(&gateway, routes.clone());
+        let browsers = BrowserCalls::new(gateway, routes.clone());
         let (services, kafka_port) =
             (gateway.metering().layer(routes), node.config.listen.kafka.map(|at| at.port()));
         let serving = serve_clients(incoming, tls, services, http, kafka_port, close.clone());
@@ -136,7 +153,7 @@ impl Clients {
             serving.await;
             Ok(())
         });
-        Ok(Self { gateway, browsers, health, server, kafka, open, close, _beside: beside })
+        Ok(Self { admin, browsers, health, server, kafka, open, close, _beside: beside })
     }
 
     /// The same services, for browsers.
@@ -146,7 +163,8 @@ impl Clients {
 
     /// Serves clients, as far as the node's shards let it, until a listener ends.
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
-        let Self { gateway, health, server, kafka, open, .. } = self;
+        let Self { admin, health, server, kafka, open, .. } = self;
+        let gateway = admin.gateway();
         let serving = async {
             let ready = node.region.until_ready(host);
             tokio::pin!(ready);
@@ -163,7 +181,7 @@ impl Clients {
             let wants_scram = node.config.auth.required && node.config.listen.kafka.is_some();
             let first_owner = async {
                 if wants_scram && owner_key::is_waiting(&node.config) {
-                    gateway.allow_scram().await;
+                    allow_scram(gateway).await;
                 }
                 owner_key::admit(&node.config, gateway).await;
             };
@@ -173,10 +191,10 @@ impl Clients {
             health.set_serving(true).await;
             tracing::info!(client = %node.config.listen.client, "ready");
             tokio::join!(
-                gateway.clone().keep_addresses_checked(),
-                gateway.clone().keep_noting_keys(),
+                admin.clone().keep_addresses_checked(),
+                keep_noting_keys(gateway.clone()),
                 owner_key::keep_admitting(&node.config, gateway),
-                OptionFuture::from(wants_scram.then(|| gateway.until_scram_is_allowed())),
+                OptionFuture::from(wants_scram.then(|| until_scram_is_allowed(gateway))),
             );
         };
         tokio::select! {
@@ -189,10 +207,11 @@ impl Clients {
     /// Refuses what is new, and waits for what is under way.
     pub async fn drain(mut self) {
         self.health.set_serving(false).await;
-        self.gateway.drain();
+        self.admin.drain();
         self.close.cancel();
         tokio::join!(end(&mut self.server), end(&mut self.kafka));
-        tokio::join!(Box::pin(self.gateway.finish_audit()), Box::pin(self.gateway.finish_metering()));
+        let (gateway, meter) = (self.admin.gateway(), self.admin.billing().meter());
+        tokio::join!(Box::pin(gateway.finish_audit()), Box::pin(meter.finish_metering()));
     }
 }
 

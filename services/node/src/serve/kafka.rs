@@ -7,7 +7,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_gateway::{Arrival, ConnectionPlaces, Gateway, Guests, accept, arrivals};
+use meridian_sessions::{Arrival, Guests, arrivals};
+use meridian_transport::connections::{ConnectionPlaces, accept};
+use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -24,7 +26,7 @@ const IDLE: Duration = Duration::from_secs(600);
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,
-    (gateway, routes): (&Gateway, Routes),
+    (groups, routes): (&GroupManager, Routes),
     places: &ConnectionPlaces,
     [open, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
@@ -38,8 +40,8 @@ pub(super) fn serve(
         me: node.me.clone(),
         catalog: node.catalog.clone(),
         region: node.region.clone(),
-        host: gateway.host().clone(),
-        guests: Guests::new(gateway, routes),
+        host: groups.host().clone(),
+        guests: Guests::new(groups, routes),
         creates_topics: node.config.kafka.auto_create_topics,
         max_transaction_timeout_ms: u32::try_from(
             node.config.kafka.max_transaction_timeout.get().as_millis(),

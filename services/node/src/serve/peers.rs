@@ -10,7 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_gateway::{AddressServer, NodeProxy, ReadServer, WorldServer, accepted};
+use meridian_admin::operate::address_checks::AddressServer;
+use meridian_admin::operate::node_proxy::NodeProxy;
+use meridian_admin::read_server::ReadServer;
+use meridian_admin::operate::overview::world_server::WorldServer;
+use meridian_transport::connections::accepted;
 use meridian_metadata::RaftServers;
 use meridian_mirror::PeerServer;
 use meridian_region::RegionServer;
@@ -60,10 +64,10 @@ pub(super) fn serve(
             .max_concurrent_streams(peer_streams(&node.config))
             .add_service(groups.into_service())
             .add_service(RegionServer::new(node.region.clone()).into_service())
-            .add_service(ReadServer::new(opened.gateway.clone()).into_service())
-            .add_service(NodeProxy::for_peers(opened.gateway.clone()))
-            .add_service(AddressServer::new(opened.gateway.clone(), node.vetting.clone()).into_service())
-            .add_service(WorldServer::new(opened.gateway.clone(), node.vetting.clone()).into_service())
+            .add_service(ReadServer::new(opened.admin.clone()).into_service())
+            .add_service(NodeProxy::for_peers(opened.admin.clone()))
+            .add_service(AddressServer::new(opened.admin.clone(), node.vetting.clone()).into_service())
+            .add_service(WorldServer::new(opened.admin.clone(), node.vetting.clone()).into_service())
             .add_service(
                 PeerServiceServer::new(links)
                     .max_decoding_message_size(PEER_MESSAGE)

@@ -15,17 +15,18 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::access::access_service::AccessApi;
-use crate::admission::door::Door;
-use crate::billing::billing_service::BillingApi;
-use crate::event_service::Events;
-use crate::gateway::Gateway;
-use crate::groups::backup_service::Backups;
-use crate::groups::group_service::Groups;
-use crate::groups::queue_service::Queues;
-use crate::operate::node_proxy::NodeProxy;
-use crate::streams::stream_service::Streams;
-use crate::transport::call_limits::MESSAGE_BYTES;
+use meridian_admin::access::access_service::AccessApi;
+use meridian_gateway::admission::door::Door;
+use meridian_metering::billing::billing_service::BillingApi;
+use meridian_gateway::event_service::Events;
+use meridian_gateway::Gateway;
+use meridian_admin::admin::Admin;
+use meridian_admin::backup_service::Backups;
+use meridian_groups::group_service::Groups;
+use meridian_groups::queue_service::Queues;
+use meridian_admin::operate::node_proxy::NodeProxy;
+use meridian_admin::streams::stream_service::Streams;
+use meridian_transport::call_limits::MESSAGE_BYTES;
 
 /// Names for health checks; the first is the whole server.
 const SERVICES: [&str; 12] = [
@@ -60,7 +61,7 @@ impl Health {
 ///
 /// # Errors
 /// The descriptors cannot be read: a build that is broken.
-pub async fn routes(gateway: &Gateway) -> Result<(Routes, Health), tonic_reflection::server::Error> {
+pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection::server::Error> {
     let (health, health_service) = tonic_health::server::health_reporter();
     let health = Health(health);
     health.set_serving(false).await;
@@ -73,17 +74,21 @@ pub async fn routes(gateway: &Gateway) -> Result<(Routes, Health), tonic_reflect
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)
     };
+    let gateway = admin.gateway();
     let round_robin = Arc::<AtomicU32>::default();
     let events = Door::new(gateway, move |gateway| {
         EventServiceServer::new(Events::new(gateway, round_robin.clone()))
             .max_decoding_message_size(MESSAGE_BYTES)
             .max_encoding_message_size(2 * MESSAGE_BYTES)
     });
-    let streams = Door::new(gateway, |gateway| StreamServiceServer::new(Streams(gateway)));
-    let access = Door::new(gateway, |gateway| AccessServiceServer::new(AccessApi(gateway)));
-    let billing = Door::new(gateway, |gateway| BillingServiceServer::new(BillingApi(gateway)));
-    let groups = Door::new(gateway, |gateway| GroupServiceServer::new(Groups(gateway)));
-    let queues = Door::new(gateway, |gateway| QueueServiceServer::new(Queues(gateway)));
+    let (manager, billing) = (admin.groups(), admin.billing());
+    let groups = authenticated(gateway, manager, |manager, call| GroupServiceServer::new(Groups(manager.with_gateway(call))));
+    let queues = authenticated(gateway, manager, |manager, call| QueueServiceServer::new(Queues(manager.with_gateway(call))));
+    let billing = authenticated(gateway, billing, |billing, call| BillingServiceServer::new(BillingApi(billing.with_gateway(call))));
+    let streams = authenticated(gateway, admin, |admin, call| StreamServiceServer::new(Streams(admin.with_gateway(call))));
+    let backups = authenticated(gateway, admin, |admin, call| BackupServiceServer::new(Backups(admin.with_gateway(call))));
+    let cluster = authenticated(gateway, admin, |admin, call| NodeProxy::for_clients(admin.with_gateway(call)));
+    let access = Door::new(gateway, |call| AccessServiceServer::new(AccessApi(call)));
     let routes = Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
@@ -93,7 +98,13 @@ pub async fn routes(gateway: &Gateway) -> Result<(Routes, Health), tonic_reflect
         .add_service(streams)
         .add_service(access)
         .add_service(billing)
-        .add_service(Door::new(gateway, |gateway| BackupServiceServer::new(Backups(gateway))))
-        .add_service(Door::new(gateway, NodeProxy::for_clients));
+        .add_service(backups)
+        .add_service(cluster);
     Ok((routes.prepare(), health))
+}
+
+/// Authenticates each call, and serves it with a server that `build` creates from `state` and the caller's gateway.
+fn authenticated<T: Clone, S>(gateway: &Gateway, state: &T, build: fn(&T, Gateway) -> S) -> Door<impl Fn(Gateway) -> S + Clone + use<T, S>> {
+    let state = state.clone();
+    Door::new(gateway, move |call| build(&state, call))
 }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use meridian_gateway::world::DiskUse;
-use meridian_gateway::{Metrics, Surroundings};
+use meridian_overview::DiskUse;
+use meridian_transport::metrics::Metrics;
+use meridian_reads::surroundings::Surroundings;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 use nix::sys::statvfs::statvfs;

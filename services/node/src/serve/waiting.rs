@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use meridian_gateway::{ConnectionPlaces, HttpLimits, Metrics, accept, serve};
+use meridian_transport::connections::{ConnectionPlaces, accept};
+use meridian_transport::listener::{HttpLimits, serve};
+use meridian_transport::metrics::Metrics;
 use meridian_tls::ServerTls;
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};

@@ -18,7 +18,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use meridian_batch::{Limits, MaybeTraces, SampledEvent, Step, TakenStep, sampled};
-use meridian_gateway::{Metrics, TraceLabel, name_of_stream};
+use meridian_transport::metrics::{Metrics, TraceLabel};
+use meridian_gateway::gateway::stream_counts::name_of_stream;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
 use meridian_types::{Lane, Offset};

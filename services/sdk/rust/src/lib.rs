@@ -50,6 +50,8 @@
 //! - `opentelemetry`: propagates the current trace context in event headers. See [`Trace`].
 //! - `fake`: adds the `fake` module, an in-memory bus for unit tests.
 
+#![warn(missing_docs)]
+
 mod access;
 mod admin;
 mod api_key;

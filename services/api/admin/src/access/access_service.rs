@@ -16,17 +16,18 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use super::pages::page;
-use crate::audit::asked::NewKey;
-use crate::audit::changes::Ended;
-use crate::gateway::Gateway;
-use crate::gateway::caller::{Caller, KnownBy};
-use crate::transport::connections::Connection;
+use meridian_gateway::audit::asked::NewKey;
+use meridian_gateway::audit::changes::Ended;
+use meridian_gateway::Gateway;
+use meridian_gateway::gateway::caller::{Caller, KnownBy};
+use meridian_transport::connections::Connection;
+use crate::access::new_key::to_be_stored;
 
 /// Grants that WhoAmI tells.
 const GRANTS: usize = 1000;
 
 /// Implements AccessService.
-pub(crate) struct AccessApi(pub Gateway);
+pub struct AccessApi(pub Gateway);
 
 fn read<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
     text.parse().map_err(|error: T::Err| ApiError::new(Reason::InvalidArgument, error.to_string()))
@@ -76,33 +77,33 @@ fn key_message(key: &StoredKey) -> v1::ApiKey {
     }
 }
 
-impl Gateway {
+
     /// Makes the holder of a key an owner of the cluster, beside those that it has.
     ///
     /// # Errors
     /// The catalog cannot be changed now, or refuses.
-    pub async fn make_owner(&self, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
-        self.raise_feature_level(ACCESS).await?;
+    pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
+        gateway.raise_feature_level(ACCESS).await?;
         let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
         let (on, details) =
             (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
-        let key = self.to_be_stored(key, principal, None).await?;
+        let key = to_be_stored(gateway, key, principal, None).await?;
         let made = async {
             for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
-                self.propose_change(Change::ChangeAccess(change)).await?;
+                gateway.propose_change(Change::ChangeAccess(change)).await?;
             }
             Ok(())
         };
-        if !self.keeps_audit() {
+        if !gateway.keeps_audit() {
             return made.await;
         }
         // It comes from a file and not by a call.
         let call = Some("auth new-owner".to_owned());
-        let event = AuditEvent { call, on, details, ..self.audit_event(AuditStage::Requested) };
+        let event = AuditEvent { call, on, details, ..gateway.audit_event(AuditStage::Requested) };
         // Once in a cluster's life: the node's start is not to be larger for it.
-        Box::pin(self.recorded(event, made, Ended::of)).await?
+        Box::pin(gateway.recorded(event, made, Ended::of)).await?
     }
-}
+
 
 impl AccessApi {
     /// Changes who may do what, and waits until the nodes in reach know of it. False: it was so already.
@@ -290,7 +291,7 @@ impl AccessApi {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let key = ApiKey::new(id, rand::random());
-        let stored = self.0.to_be_stored(&key, read(&request.principal)?, expires_at).await?;
+        let stored = to_be_stored(&self.0, &key, read(&request.principal)?, expires_at).await?;
         let message = key_message(&stored);
         self.change(AccessChange::CreateApiKey(stored)).await?;
         Ok(v1::CreateApiKeyResponse { key: Some(message), secret: key.reveal() })

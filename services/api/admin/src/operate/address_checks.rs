@@ -25,8 +25,8 @@ use tonic::{Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::gateway::Gateway;
-use crate::metrics::AddressLabel;
+use crate::admin::Admin;
+use meridian_transport::metrics::AddressLabel;
 use crate::operate::node_proxy::causes;
 
 /// How often a node asks once it has an answer; before that, with a backoff from `ASK_FIRST`.
@@ -57,14 +57,14 @@ fn whom(listener: Listener) -> &'static str {
 /// Dials a node's advertised addresses for it. Refuses until the gateway is there.
 #[derive(Clone)]
 pub struct AddressServer {
-    gateway: Arc<OnceLock<Gateway>>,
+    admin: Arc<OnceLock<Admin>>,
     vetting: Vetting,
 }
 
 impl AddressServer {
     /// Answers nodes that pass `vetting`.
-    pub fn new(gateway: Arc<OnceLock<Gateway>>, vetting: Vetting) -> Self {
-        Self { gateway, vetting }
+    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: Vetting) -> Self {
+        Self { admin, vetting }
     }
 
     /// The tonic service.
@@ -80,13 +80,13 @@ impl AddressService for AddressServer {
         request: Request<v1::Hello>,
     ) -> Result<Response<v1::CheckAddressesResponse>, Status> {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
-        let gateway = self.gateway.get().ok_or_else(not_ready)?;
+        let admin = self.admin.get().ok_or_else(not_ready)?;
         let peer = PeerHello::received(request.get_ref(), request.extensions())?;
-        peer.check(gateway.me())?;
+        peer.check(admin.me())?;
         (self.vetting)(&peer)?;
         let node = peer.identity.node;
-        let unreached = gateway.try_addresses(node).await;
-        let (lost, back) = gateway.addresses().note(node, unreached.clone(), Instant::now());
+        let unreached = admin.try_addresses(node).await;
+        let (lost, back) = admin.addresses().note(node, unreached.clone(), Instant::now());
         for UnreachedAddress { address, why, .. } in &lost {
             tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
         }
@@ -97,7 +97,7 @@ impl AddressService for AddressServer {
     }
 }
 
-impl Gateway {
+impl Admin {
     /// Sets the gauges of unreached addresses.
     pub(crate) fn collect_addresses(&self) {
         let unreached = &self.metrics().unreached_addresses;
@@ -191,7 +191,7 @@ impl Gateway {
             }
             Listener::Client | Listener::Unspecified => connect_as_client(address).await?,
         };
-        if listener == Listener::Client && self.config().authentication {
+        if listener == Listener::Client && self.gateway().config().authentication {
             return is_meridian(channel).await;
         }
         let mut request = Request::new(v1::GetTopologyRequest {});

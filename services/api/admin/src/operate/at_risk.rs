@@ -6,15 +6,17 @@ use std::time::Duration;
 use meridian_types::{ShardId, ShardNo};
 use meridian_wire::{ApiError, v1};
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::operate::gauges::show_at_risk;
-use crate::region::backlog::{AtRisk, add_backlog, add_risk};
-use crate::region::gather::{Gathered, not_here};
+use meridian_reads::backlog::{AtRisk, add_backlog, add_risk};
+use meridian_reads::gather::{Gathered, not_here};
+use meridian_reads::backlog::at_risk_here;
+use meridian_reads::backlog::read_at_risk;
 
 /// How often the ends of this region's shards are noted.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-impl Gateway {
+impl Admin {
     /// Notes for ever when this region's shards grow, so that the age of their events is known.
     pub async fn keep_looking_at_growth(self) {
         let mut looks = tokio::time::interval(LOOK_EVERY);
@@ -23,7 +25,7 @@ impl Gateway {
             looks.tick().await;
             let home = self.host().home();
             for shard in self.host().all().iter().filter(|shard| shard.id.origin == home) {
-                self.shard_ages().look(shard);
+                self.reads().shard_ages().look(shard);
             }
         }
     }
@@ -41,7 +43,7 @@ impl Gateway {
                 leaderless += 1;
             }
         }
-        if let Ok((_, mut at_risk)) = self.at_risk_here(led).await {
+        if let Ok((_, mut at_risk)) = at_risk_here(self.reads(), led).await {
             at_risk.unknown_shards += leaderless;
             show_at_risk(self.metrics(), self.me().region.as_str(), &at_risk);
         }
@@ -60,15 +62,15 @@ impl Gateway {
         &self,
         shards: impl IntoIterator<Item = ShardId>,
     ) -> Result<AtRisk, ApiError> {
-        let here = |shards| self.at_risk_here(shards);
+        let here = |shards| at_risk_here(self.reads(), shards);
         let there = |node, shards: Vec<ShardId>| async move {
-            let answer = self.peers().at_risk(node, &shards).await?;
+            let answer = self.reads().peers().at_risk(node, &shards).await?;
             let not_here = not_here(&answer.not_here);
             Ok(((answer.outbound, answer.at_risk.unwrap_or_default()), not_here))
         };
-        let Gathered { mut parts, missing } = self.gather(shards, Duration::ZERO, here, there).await?;
+        let Gathered { mut parts, missing } = self.reads().gather(shards, Duration::ZERO, here, there).await?;
         // So that each region has a row.
-        parts.push(self.read_at_risk(&[]));
+        parts.push(read_at_risk(self.reads(), &[]));
         let (links, mut at_risk) = add_up(parts);
         at_risk.unknown_shards += u32::try_from(missing.len()).unwrap_or(u32::MAX);
         Ok((links, at_risk))
@@ -96,7 +98,7 @@ fn add_up(parts: Vec<AtRisk>) -> AtRisk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::region::backlog::of_backlog;
+    use meridian_reads::backlog::of_backlog;
 
     #[test]
     fn parts_add_up_by_region() {

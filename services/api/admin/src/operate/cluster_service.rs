@@ -9,12 +9,16 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
-use crate::gateway::Gateway;
-use crate::region::digest_progress::DigestProgress;
-use crate::region::digests::{DigestAnswers, ranges_of, unknown_writer};
+use crate::admin::Admin;
+use meridian_reads::digest_progress::DigestProgress;
+use meridian_reads::digests::{ranges_of, unknown_writer};
+use crate::operate::overview::get_node::node_sheet;
+use crate::operate::overview::get_world::world;
+use crate::digest_stream::{DigestAnswers, tell_digests};
+use meridian_reads::node_word::inbound_links;
 
 /// Implements ClusterService.
-pub(crate) struct Cluster(pub Gateway);
+pub(crate) struct Cluster(pub Admin);
 
 impl Cluster {
     async fn topology(&self) -> v1::GetTopologyResponse {
@@ -38,12 +42,12 @@ impl Cluster {
     async fn lag(&self) -> Result<v1::GetLagResponse, ApiError> {
         self.0.check_readable()?;
         let (outbound, at_risk) = self.0.at_risk().await?;
-        Ok(v1::GetLagResponse { inbound: self.0.inbound_links(), outbound, at_risk: Some(at_risk) })
+        Ok(v1::GetLagResponse { inbound: inbound_links(self.0.reads()), outbound, at_risk: Some(at_risk) })
     }
 
     async fn lanes(&self, request: v1::ListLanesRequest) -> Result<v1::ListLanesResponse, ApiError> {
-        let (_, row) = self.0.stream(request.stream.as_ref()).await?;
-        let lanes = self.0.extents(row.id, self.0.shards_of_stream(&row), None).await?;
+        let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let lanes = self.0.reads().extents(row.id, self.0.reads().shards_of_stream(&row), None).await?;
         let state = self.0.catalog().state();
         let lanes = lanes
             .into_iter()
@@ -62,7 +66,7 @@ impl Cluster {
     }
 
     async fn digest(&self, request: v1::DigestLaneRequest) -> Result<v1::DigestLaneResponse, ApiError> {
-        let (_, row) = self.0.stream(request.stream.as_ref()).await?;
+        let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let lane = request
             .lane
             .as_ref()
@@ -71,21 +75,21 @@ impl Cluster {
         check_of(&row, lane)?;
         let range =
             LaneRange { lane, start: Offset(request.start), end: Offset(request.end), of_batches: false };
-        let shard = self.0.shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
-        let here = |_| self.0.digest_here(range);
-        let there = |node, _| async move { Ok((self.0.peers().digest(node, range).await?, BTreeSet::new())) };
-        let digest = self.0.gather_all([shard], here, there).await?.pop();
+        let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
+        let here = |_| self.0.reads().digest_here(range);
+        let there = |node, _| async move { Ok((self.0.reads().peers().digest(node, range).await?, BTreeSet::new())) };
+        let digest = self.0.reads().gather_all([shard], here, there).await?.pop();
         digest.ok_or_else(|| ApiError::new(Reason::Internal, "no node returned a digest"))
     }
 
     async fn digests(&self, request: v1::DigestLanesRequest) -> Result<DigestAnswers, ApiError> {
-        let (_, row) = self.0.stream(request.stream.as_ref()).await?;
+        let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let ranges = ranges_of(&request.ranges)?;
         ranges.iter().try_for_each(|range| check_of(&row, range.lane))?;
-        let (gateway, tally) = (self.0.clone(), Arc::new(DigestProgress::default()));
+        let (admin, tally) = (self.0.clone(), Arc::new(DigestProgress::default()));
         let counted = tally.clone();
-        let work = async move { gateway.digest_ranges(&ranges, &counted).await };
-        Ok(self.0.tell_digests(tally, work))
+        let work = async move { admin.reads().digest_ranges(&ranges, &counted).await };
+        Ok(tell_digests(&self.0, tally, work))
     }
 }
 
@@ -112,63 +116,63 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         &self,
         _request: Request<v1::GetLagRequest>,
     ) -> Result<Response<v1::GetLagResponse>, Status> {
-        self.0.answer(self.lag().await)
+        self.0.gateway().answer(self.lag().await)
     }
 
     async fn get_world(
         &self,
         request: Request<v1::GetWorldRequest>,
     ) -> Result<Response<v1::GetWorldResponse>, Status> {
-        self.0.answer(self.0.world(&request.into_inner()).await)
+        self.0.gateway().answer(world(&self.0, &request.into_inner()).await)
     }
 
     async fn get_node(
         &self,
         request: Request<v1::GetNodeRequest>,
     ) -> Result<Response<v1::GetNodeResponse>, Status> {
-        self.0.answer(self.0.node_sheet(&request.into_inner()).await)
+        self.0.gateway().answer(node_sheet(&self.0, &request.into_inner()).await)
     }
 
     async fn list_lanes(
         &self,
         request: Request<v1::ListLanesRequest>,
     ) -> Result<Response<v1::ListLanesResponse>, Status> {
-        self.0.answer(self.lanes(request.into_inner()).await)
+        self.0.gateway().answer(self.lanes(request.into_inner()).await)
     }
 
     async fn get_retention(
         &self,
         request: Request<v1::GetRetentionRequest>,
     ) -> Result<Response<v1::GetRetentionResponse>, Status> {
-        self.0.answer(self.0.retention(request.into_inner()).await)
+        self.0.gateway().answer(self.0.retention(request.into_inner()).await)
     }
 
     async fn list_gaps(
         &self,
         request: Request<v1::ListGapsRequest>,
     ) -> Result<Response<v1::ListGapsResponse>, Status> {
-        self.0.answer(self.0.list_gaps(request.get_ref()))
+        self.0.gateway().answer(self.0.list_gaps(request.get_ref()))
     }
 
     async fn skip_transactions(
         &self,
         request: Request<v1::SkipTransactionsRequest>,
     ) -> Result<Response<v1::SkipTransactionsResponse>, Status> {
-        self.0.answer(self.0.skip_transactions(request.into_inner()).await)
+        self.0.gateway().answer(self.0.skip_transactions(request.into_inner()).await)
     }
 
     async fn digest_lane(
         &self,
         request: Request<v1::DigestLaneRequest>,
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
-        self.0.answer(self.digest(request.into_inner()).await)
+        self.0.gateway().answer(self.digest(request.into_inner()).await)
     }
 
     async fn digest_lanes(
         &self,
         request: Request<v1::DigestLanesRequest>,
     ) -> Result<Response<DigestAnswers>, Status> {
-        self.0.answer(self.digests(request.into_inner()).await)
+        self.0.gateway().answer(self.digests(request.into_inner()).await)
     }
 
     async fn list_shards(
@@ -188,7 +192,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.answer(self.0.add_node(&request).await)
+        self.0.gateway().answer(self.0.add_node(&request).await)
     }
 
     async fn drain_node(
@@ -196,7 +200,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.answer(self.0.drain_node(&request).await)
+        self.0.gateway().answer(self.0.drain_node(&request).await)
     }
 
     async fn remove_node(
@@ -204,7 +208,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.answer(self.0.remove_node(&request).await)
+        self.0.gateway().answer(self.0.remove_node(&request).await)
     }
 
     async fn move_shard(
@@ -212,7 +216,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::MoveShardRequest>,
     ) -> Result<Response<v1::MoveShardResponse>, Status> {
         let request = request.into_inner();
-        self.0.answer(self.0.move_replica(&request).await)
+        self.0.gateway().answer(self.0.move_replica(&request).await)
     }
 
     async fn set_replication(
@@ -220,7 +224,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::SetReplicationRequest>,
     ) -> Result<Response<v1::SetReplicationResponse>, Status> {
         let request = request.into_inner();
-        self.0.answer(self.0.set_replication(&request).await)
+        self.0.gateway().answer(self.0.set_replication(&request).await)
     }
 
     async fn restore_region(
@@ -228,6 +232,6 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::RestoreRegionRequest>,
     ) -> Result<Response<v1::RestoreRegionResponse>, Status> {
         let request = request.into_inner();
-        self.0.answer(self.0.restore_region(request).await)
+        self.0.gateway().answer(self.0.restore_region(request).await)
     }
 }

@@ -17,7 +17,7 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::operate::cluster_service::Cluster;
 
 const NODE: HeaderName = HeaderName::from_static(NODE_KEY);
@@ -35,19 +35,19 @@ enum Caller {
 /// ClusterService on one of the listeners.
 #[derive(Clone)]
 pub struct NodeProxy {
-    gateway: Arc<OnceLock<Gateway>>,
+    admin: Arc<OnceLock<Admin>>,
     caller: Caller,
 }
 
 impl NodeProxy {
     /// For the client listener.
-    pub(crate) fn for_clients(gateway: Gateway) -> Self {
-        Self { gateway: Arc::new(OnceLock::from(gateway)), caller: Caller::Client }
+    pub fn for_clients(admin: Admin) -> Self {
+        Self { admin: Arc::new(OnceLock::from(admin)), caller: Caller::Client }
     }
 
     /// For the peer listener. Calls are refused until the gateway is there.
-    pub fn for_peers(gateway: Arc<OnceLock<Gateway>>) -> Self {
-        Self { gateway, caller: Caller::Peer }
+    pub fn for_peers(admin: Arc<OnceLock<Admin>>) -> Self {
+        Self { admin, caller: Caller::Peer }
     }
 }
 
@@ -65,24 +65,24 @@ impl Service<Request<Body>> for NodeProxy {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Some(gateway) = self.gateway.get().cloned() else {
+        let Some(admin) = self.admin.get().cloned() else {
             let error = ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         };
         let caller = self.caller;
         // A removed node may have a certificate for a long time yet.
         if let Some(node) = ConnectedNode::of(request.extensions())
-            && gateway.catalog().state().is_removed(node)
+            && admin.catalog().state().is_removed(node)
         {
             let error = ApiError::new(Reason::NodeRemoved, format!("node {node} was permanently removed"));
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         }
         Box::pin(async move {
-            let answer = match answering(&gateway, caller, request.headers()) {
-                Ok(None) => answer_here(&gateway, caller, request).await,
-                Ok(Some(node)) => match pass_on(&gateway, &node, request).await {
+            let answer = match answering(&admin, caller, request.headers()) {
+                Ok(None) => answer_here(&admin, caller, request).await,
+                Ok(Some(node)) => match pass_on(&admin, &node, request).await {
                     Ok(answer) => {
-                        gateway.note_refused_there(&answer);
+                        admin.gateway().note_refused_there(&answer);
                         return Ok(answer);
                     }
                     Err(error) => Err(error),
@@ -90,7 +90,7 @@ impl Service<Request<Body>> for NodeProxy {
                 Err(error) => Err(error),
             };
             let mut answer = answer.unwrap_or_else(|error| Status::from(error).into_http());
-            answer.headers_mut().insert(NODE, HeaderValue::from(gateway.me().node.0));
+            answer.headers_mut().insert(NODE, HeaderValue::from(admin.me().node.0));
             Ok(answer)
         })
     }
@@ -98,25 +98,25 @@ impl Service<Request<Body>> for NodeProxy {
 
 /// Answers for a caller that the client listener of this node let in, or that of the node that passes the call on.
 async fn answer_here(
-    gateway: &Gateway,
+    admin: &Admin,
     caller: Caller,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let gateway = match caller {
-        Caller::Client => gateway.clone(),
-        Caller::Peer => gateway.admit_passed_on(request.uri().path(), request.headers())?,
+    let admin = match caller {
+        Caller::Client => admin.clone(),
+        Caller::Peer => admin.with_gateway(admin.gateway().admit_passed_on(request.uri().path(), request.headers())?),
     };
-    let Ok(answer) = ClusterServiceServer::new(Cluster(gateway)).call(request).await;
+    let Ok(answer) = ClusterServiceServer::new(Cluster(admin)).call(request).await;
     Ok(answer)
 }
 
 /// The other node that a call is for; none: this one.
 fn answering(
-    gateway: &Gateway,
+    admin: &Admin,
     caller: Caller,
     headers: &HeaderMap,
 ) -> Result<Option<Arc<NodeRow>>, ApiError> {
-    let me = gateway.me();
+    let me = admin.me();
     let named = headers.get(NODE).map(|value| {
         let id = value.to_str().ok().and_then(|text| text.parse().ok()).map(NodeId);
         id.ok_or_else(|| {
@@ -141,7 +141,7 @@ fn answering(
         };
     }
     let Some(node) = named.filter(|node| *node != me.node) else { return Ok(None) };
-    let state = gateway.catalog().state();
+    let state = admin.catalog().state();
     match state.node(node) {
         Some(row) => Ok(Some(row.clone())),
         None => {
@@ -155,7 +155,7 @@ fn answering(
 
 /// Forwards a call with its headers, the deadline among them.
 async fn pass_on(
-    gateway: &Gateway,
+    admin: &Admin,
     node: &NodeRow,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -164,7 +164,7 @@ async fn pass_on(
             "node {} is unreachable from node {} at {} ({why}); check that the unreachable node is \
              running and that its advertised address is correct",
             node.id,
-            gateway.me().node,
+            admin.me().node,
             node.peer_address
         );
         ApiError::new(Reason::NodeUnreachable, message)
@@ -176,18 +176,18 @@ async fn pass_on(
     (*passed.method_mut(), *passed.uri_mut(), *passed.version_mut()) =
         (parts.method, parts.uri, parts.version);
     *passed.headers_mut() = parts.headers;
-    let cluster = gateway.me().cluster.to_string();
+    let cluster = admin.me().cluster.to_string();
     let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable(error.to_string()))?;
     passed.headers_mut().insert(CLUSTER, cluster);
     // Another node decides by the name, and sees no credentials.
     passed.headers_mut().remove(AUTHORIZATION);
     passed.headers_mut().remove(PRINCIPAL);
-    if let Some(principal) = gateway.principal() {
+    if let Some(principal) = admin.gateway().principal() {
         let principal =
             HeaderValue::try_from(principal.as_str()).map_err(|error| unreachable(error.to_string()))?;
         passed.headers_mut().insert(PRINCIPAL, principal);
     }
-    let mut channel = gateway.channels().channel(node.id).map_err(|error| unreachable(error.why))?;
+    let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable(error.why))?;
     let answer = async {
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         channel.call(passed).await

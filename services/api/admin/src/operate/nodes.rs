@@ -12,8 +12,8 @@ use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint, parse_uuid, v1};
 use tokio::time::{Instant, timeout_at};
 
-use crate::catalog_changes::SPREAD_DEFAULT;
-use crate::gateway::Gateway;
+use meridian_gateway::catalog_changes::SPREAD_DEFAULT;
+use crate::admin::Admin;
 
 /// How long an operator waits for the catalog.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ fn patience(timeout_ms: u64) -> Duration {
     }
 }
 
-impl Gateway {
+impl Admin {
     /// Whether a node is being drained; none: it is in another region.
     pub(crate) fn is_draining_node(&self, node: NodeId) -> Option<bool> {
         let state = self.region().placement();
@@ -113,7 +113,7 @@ impl Gateway {
         if let Some(old) = replaces.and_then(|old| state.node(old))
             && addresses.iter().any(|address| [&old.peer_address, &old.client_address].contains(&address))
         {
-            self.raise_feature_level(ADDRESS_REUSE).await.map_err(|mut error| {
+            self.gateway().raise_feature_level(ADDRESS_REUSE).await.map_err(|mut error| {
                 error.message = format!(
                     "cannot reuse the addresses of node {}: {}. Alternatively, give node {} different addresses",
                     old.id, error.message, request.node
@@ -268,7 +268,7 @@ impl Gateway {
     }
 
     async fn change_catalog(&self, change: catalog::Change, within: Duration) -> Result<(), ApiError> {
-        self.commit_change_by(change, within, Instant::now() + within.min(SPREAD_DEFAULT)).await.map(drop)
+        self.gateway().commit_change_by(change, within, Instant::now() + within.min(SPREAD_DEFAULT)).await.map(drop)
     }
 
     /// Waits until neither Raft group has a node as a member: only then may it be stopped.

@@ -5,9 +5,9 @@ use meridian_region::Presence;
 use meridian_wire::v1;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 
-impl Gateway {
+impl Admin {
     /// All regions.
     pub(crate) fn region_rows(&self) -> Vec<v1::Region> {
         self.catalog().state().regions().map(|row| region_row(row)).collect()

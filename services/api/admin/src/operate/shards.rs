@@ -8,9 +8,9 @@ use meridian_shard::{Progress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 
-impl Gateway {
+impl Admin {
     /// All shards of the region, with the progress of this node's replicas. `all`: also shards on its disk that
     /// placement does not know, yet or any more.
     pub(crate) fn shards(&self, all: bool) -> v1::ListShardsResponse {

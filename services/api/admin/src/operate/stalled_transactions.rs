@@ -15,10 +15,13 @@ use meridian_wire::v1::stalled_transaction::State;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::gateway::Gateway;
-use crate::metrics::SourceLabel;
-use crate::region::own_replicas::blocking;
-use crate::world::review_skip;
+use crate::admin::Admin;
+use meridian_transport::metrics::SourceLabel;
+use meridian_reads::own_replicas::blocking;
+use meridian_overview::review_skip;
+use crate::operate::overview::own_region::word_of;
+use meridian_gateway::subscribe::subscription::stalls::describe_skip;
+use meridian_gateway::subscribe::subscription::stalls::describe_transaction;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most transactions that a node reports, stalled ones first: the report must fit in a message.
@@ -31,9 +34,9 @@ const ALERT_FOR_MS: u64 = 24 * 60 * 60 * 1000;
 /// The end of each lane in which readers wait, and its open transactions.
 type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
 
-impl Gateway {
+impl Admin {
     /// Runs for as long as the node does.
-    pub(crate) async fn watch_stalls(&self) {
+    pub async fn watch_stalls(self) {
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -45,7 +48,7 @@ impl Gateway {
     }
 
     async fn poll_stalls(&self) -> Result<(), ApiError> {
-        let (catalog, notes) = (self.catalog().state(), self.world_notes());
+        let (catalog, notes) = (self.catalog().state(), self.reads().world_notes());
         let links = self.links().statuses().into_iter().filter(|link| !link.is_known || link.relay.is_some());
         let names: BTreeSet<_> = links.filter_map(|link| link.source).collect();
         let unreachable: BTreeSet<RegionId> =
@@ -64,7 +67,7 @@ impl Gateway {
                     producer_id: producer.0,
                     next: end.0,
                     age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-                    ..self.describe_transaction(lane, first, State::Stalled)
+                    ..describe_transaction(self.gateway(), lane, first, State::Stalled)
                 };
                 overdue.extend(is_overdue.then(|| row.clone()));
                 stalled.insert((lane, first));
@@ -74,7 +77,7 @@ impl Gateway {
         let skips: Vec<Skip> =
             self.region().placement().skips().filter(|skip| self.leads_lane(skip.lane)).copied().collect();
         let listed = skips.iter().filter(|skip| !stalled.contains(&(skip.lane, skip.first)));
-        report.extend(listed.map(|skip| self.describe_skip(skip)));
+        report.extend(listed.map(|skip| describe_skip(self.gateway(), skip)));
         self.show_stalls(&report);
         report.truncate(REPORT_LIMIT);
         notes.stalls.lock().report = report;
@@ -84,22 +87,22 @@ impl Gateway {
     }
 
     fn leads_lane(&self, lane: Lane) -> bool {
-        let shard = self.shard_of(lane).and_then(|shard| self.host().get(shard));
+        let shard = self.reads().shard_of(lane).and_then(|shard| self.host().get(shard));
         shard.is_some_and(|shard| shard.progress().leads.is_some())
     }
 
     /// The lanes of these origins in this node's replicas.
     async fn blocked_lanes(&self, origins: &BTreeSet<RegionId>) -> Result<BlockedLanes, ApiError> {
-        if origins.is_empty() || !self.knows_transactions() {
+        if origins.is_empty() || !self.gateway().knows_transactions() {
             return Ok(BlockedLanes::new());
         }
-        let (gateway, origins) = (self.clone(), origins.clone());
+        let (admin, origins) = (self.clone(), origins.clone());
         blocking(move || {
-            let (reader, mut blocked) = (gateway.host().reader(), BlockedLanes::new());
+            let (reader, mut blocked) = (admin.host().reader(), BlockedLanes::new());
             for (lane, open) in reader.open_transactions()? {
                 if origins.contains(&lane.origin.region)
                     && let Some(state) = reader.lane(lane)?
-                    && gateway.stable_offset(lane, reader.stable(lane, &state)?, state.end) < state.end
+                    && admin.reads().stable_offset(lane, reader.stable(lane, &state)?, state.end) < state.end
                 {
                     blocked.entry(lane).or_insert((state.end, Vec::new())).1.push(open);
                 }
@@ -107,59 +110,6 @@ impl Gateway {
             Ok(blocked)
         })
         .await
-    }
-
-    /// Names a transaction, and says what its state means for readers.
-    pub(crate) fn describe_transaction(
-        &self,
-        lane: Lane,
-        first: Offset,
-        state: State,
-    ) -> v1::StalledTransaction {
-        let catalog = self.catalog().state();
-        let origin = catalog.region(lane.origin.region).map(|row| row.name.to_string()).unwrap_or_default();
-        let stream = catalog.stream(lane.stream).and_then(|row| {
-            let tenant = catalog.tenant(row.tenant)?.name.to_string();
-            Some(v1::StreamRef { tenant, stream: row.name.to_string() })
-        });
-        let (name, home) = (stream.as_ref().map_or("?", |named| named.stream.as_str()), &self.me().region);
-        let tenant = stream.as_ref().map_or("?", |named| named.tenant.as_str());
-        let effect = match state {
-            State::Stalled | State::Unspecified => format!(
-                "is open and region {origin} is unreachable. Readers cannot receive the partition's \
-                 later events from {origin}. Wait until the region is back, or run `meridian transaction \
-                 skip {name} --tenant {tenant} --region {home}`"
-            ),
-            State::Skipped => "was skipped and its outcome is unknown: readers get a gap".to_owned(),
-            State::Committed => {
-                "was committed after it was skipped; to get the transaction's events, consume again from \
-                 that offset".to_owned()
-            }
-        };
-        let message = format!(
-            "the transaction at offset {first} of stream {name}, partition {} from {origin}, {effect}",
-            lane.partition
-        );
-        v1::StalledTransaction {
-            lane: Some(lane.into()),
-            stream,
-            origin_region: origin,
-            state: state.into(),
-            first: first.0,
-            message,
-            ..v1::StalledTransaction::default()
-        }
-    }
-
-    fn describe_skip(&self, skip: &Skip) -> v1::StalledTransaction {
-        let (state, since) =
-            skip.committed_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
-        v1::StalledTransaction {
-            producer_id: skip.producer.0,
-            next: skip.next.0,
-            age_ms: self.clock().now().0.saturating_sub(since.0),
-            ..self.describe_transaction(skip.lane, skip.first, state)
-        }
     }
 
     fn show_stalls(&self, report: &[v1::StalledTransaction]) {
@@ -183,12 +133,12 @@ impl Gateway {
         if skips.is_empty() {
             return Ok(());
         }
-        let (gateway, now) = (self.clone(), self.clock().now());
+        let (admin, now) = (self.clone(), self.clock().now());
         let changes = blocking(move || {
-            let (reader, mut changes) = (gateway.host().reader(), Vec::new());
+            let (reader, mut changes) = (admin.host().reader(), Vec::new());
             for skip in skips {
                 let Skip { lane, producer, first, next, .. } = skip;
-                if gateway.catalog().state().is_deleted(lane.stream) {
+                if admin.catalog().state().is_deleted(lane.stream) {
                     changes.push(Change::ForgetSkip(skip));
                     continue;
                 }
@@ -198,7 +148,7 @@ impl Gateway {
                 }
                 let fate = reader.fates(lane, first, next)?.of(producer, first);
                 let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < next);
-                changes.extend(review_skip(skip, is_stored.then_some(fate), gateway.is_written(lane), now));
+                changes.extend(review_skip(skip, is_stored.then_some(fate), admin.reads().is_written(lane), now));
             }
             Ok(changes)
         })
@@ -212,7 +162,7 @@ impl Gateway {
         request: v1::SkipTransactionsRequest,
     ) -> Result<v1::SkipTransactionsResponse, ApiError> {
         self.check_ready()?;
-        let (_, row) = self.stream(request.stream.as_ref()).await?;
+        let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
         let (origin, region) = (request.origin_region, self.me().region.to_string());
         if !origin.is_empty() && !self.catalog().state().regions().any(|row| row.name.as_str() == origin) {
             let message = format!("region {origin:?} does not exist; `meridian lag` lists the regions");
@@ -281,7 +231,7 @@ impl Gateway {
     async fn check_skips_supported(&self) -> Result<Vec<v1::NodeWord>, ApiError> {
         let (mut nodes, region) = (self.node_rows(), self.me().region.to_string());
         nodes.retain(|node| node.region == region);
-        let words = join_all(nodes.iter().map(|node| self.word_of(node))).await;
+        let words = join_all(nodes.iter().map(|node| word_of(self, node))).await;
         let catalog = self.catalog().state();
         for (node, word) in nodes.iter().zip(&words) {
             let recorded = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);

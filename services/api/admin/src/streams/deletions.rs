@@ -7,7 +7,6 @@
 //! decide.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{
@@ -17,8 +16,10 @@ use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::streams::pages::{PageRoom, message as stream_message};
+use meridian_gateway::admission::admit::settled;
+use crate::admin::Admin;
+use meridian_transport::pages::PageRoom;
+use super::stream_message::message as stream_message;
 
 /// The time limit of one proposal.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -40,11 +41,11 @@ struct Stray {
     next: Offset,
 }
 
-impl Gateway {
+impl Admin {
     /// The ends of the lanes of a stream that is about to be deleted.
     pub(crate) async fn held_of(&self, row: &StreamRow) -> Cursor {
         let mut held = Cursor::start(row.id);
-        let extents = self.extents(row.id, self.shards_of_stream(row), None);
+        let extents = self.reads().extents(row.id, self.reads().shards_of_stream(row), None);
         match tokio::time::timeout(LOOK_WITHIN, extents).await {
             Ok(Ok(extents)) => {
                 extents.iter().for_each(|e| held.set(e.lane.origin, e.lane.partition, e.end));
@@ -60,10 +61,10 @@ impl Gateway {
     /// Raises the feature level to the one that drops deleted streams' events, or at least to that which remembers deletions, once every
     /// node supports it.
     pub(crate) async fn keep_deletions(&self) {
-        let raised = match self.raise_feature_level(DROPS).await {
+        let raised = match self.gateway().raise_feature_level(DROPS).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
                 tracing::info!(%error, "cannot remove the data of deleted streams yet");
-                self.raise_feature_level(DELETIONS_KEPT).await
+                self.gateway().raise_feature_level(DELETIONS_KEPT).await
             }
             raised => raised,
         };
@@ -75,9 +76,9 @@ impl Gateway {
     /// Notes which nodes know of a deletion, and the ends of the others' lanes before it. Retries in the background,
     /// also after the caller was answered.
     pub(crate) async fn note_heard(&self, stream: StreamId, unheard: BTreeSet<NodeId>, held: Cursor) {
-        let gateway = self.clone();
+        let admin = self.clone();
         let noting = tokio::spawn(async move {
-            let state = gateway.catalog().state();
+            let state = admin.catalog().state();
             let Some(deletion) = state.deletion(stream).cloned() else { return };
             let regions: BTreeSet<_> =
                 unheard.iter().filter_map(|node| deletion.unheard.get(node)).copied().collect();
@@ -88,9 +89,9 @@ impl Gateway {
             let parts = lanes.chunks(LANES).map(|lanes| (Vec::new(), Some(cursor_of(stream, lanes))));
             for (heard, decided) in parts.chain([(heard, None)]) {
                 let change = catalog::Change::SettleDeletion(SettleDeletion { stream, heard, decided });
-                while let Err(error) = gateway.settle(change.clone()).await {
+                while let Err(error) = admin.settle(change.clone()).await {
                     tracing::warn!(%error, %stream, "failed to record which nodes have applied a deletion; will retry");
-                    if gateway.is_draining() {
+                    if admin.is_draining() {
                         return;
                     }
                     tokio::time::sleep(LOOK_EVERY).await;
@@ -109,11 +110,11 @@ impl Gateway {
     /// The stray events that this region holds.
     async fn strays(&self, deletion: &Deletion, only_own: bool) -> Result<Vec<Stray>, ApiError> {
         let home = self.host().home().region;
-        let mut shards = self.shards_of_stream(&deletion.stream);
+        let mut shards = self.reads().shards_of_stream(&deletion.stream);
         shards.retain(|shard| {
             deletion.may_hold(shard.origin.region) && (!only_own || shard.origin.region == home)
         });
-        let extents = self.extents(deletion.stream.id, shards, None).await?;
+        let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
         let stray = extents.into_iter().filter_map(|extent| {
             let first = deletion.strays_from(extent.lane)?.max(extent.start);
             (first < extent.end).then_some(Stray { lane: extent.lane, first, next: extent.end })
@@ -121,55 +122,11 @@ impl Gateway {
         Ok(stray.collect())
     }
 
-    /// A cursor before a deleted stream's stray events and behind all others.
-    pub(crate) async fn before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
-        let state = self.catalog().state();
-        let deletion = state.deletion(stream).ok_or_else(|| settled(stream))?;
-        let mut cursor = Cursor::start(stream);
-        for extent in self.extents(stream, self.shards_of_stream(&deletion.stream), None).await? {
-            let first = deletion.strays_from(extent.lane).map_or(extent.end, |first| first.max(extent.start));
-            cursor.set(extent.lane.origin, extent.lane.partition, first);
-        }
-        Ok(cursor)
-    }
-
-    /// A deleted stream that still has something to decide.
-    pub(crate) fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
-        let state = self.catalog().state();
-        state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| settled(stream))
-    }
-
-    /// The same, where the caller names the stream too.
-    pub(crate) fn deleted_stream_named(
-        &self,
-        named: Option<&v1::StreamRef>,
-        stream: StreamId,
-    ) -> Result<Arc<StreamRow>, ApiError> {
-        let (principal, name) = self.named(named)?;
-        let row = self.deleted_stream(stream)?;
-        // Who may not read it does not learn its name.
-        if row.tenant != principal.tenant || !self.sees_stream(&principal.tenant_name, &row.name) {
-            return Err(settled(stream));
-        }
-        if row.name != name {
-            let message = format!("the deleted stream {stream} was named {}, not {name}", row.name);
-            return Err(ApiError::new(Reason::InvalidArgument, message));
-        }
-        Ok(row)
-    }
-
-    /// The stream of a subscription; none: it is gone.
-    pub(crate) fn row_to_read(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
-        let state = self.catalog().state();
-        let deleted = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
-        state.stream(stream).or(deleted).cloned()
-    }
-
     pub(crate) async fn list_deletions(
         &self,
         request: &v1::ListDeletionsRequest,
     ) -> Result<v1::ListDeletionsResponse, ApiError> {
-        let principal = self.admit(&request.tenant)?;
+        let principal = self.gateway().admit(&request.tenant)?;
         let bad = |_| {
             ApiError::new(
                 Reason::InvalidArgument,
@@ -208,9 +165,9 @@ impl Gateway {
         &self,
         request: v1::SettleDeletionRequest,
     ) -> Result<v1::SettleDeletionResponse, ApiError> {
-        let principal = self.admit(&request.tenant)?;
+        let principal = self.gateway().admit(&request.tenant)?;
         let stream = StreamId(request.stream_id);
-        let row = self.deleted_stream(stream)?;
+        let row = self.gateway().deleted_stream(stream)?;
         if row.tenant != principal.tenant {
             return Err(settled(stream));
         }
@@ -232,7 +189,7 @@ impl Gateway {
         for lanes in lanes.chunks(LANES) {
             let decided = Some(cursor_of(stream, lanes));
             let settle = SettleDeletion { stream, heard: vec![], decided };
-            self.commit_change(catalog::Change::SettleDeletion(settle)).await?;
+            self.gateway().commit_change(catalog::Change::SettleDeletion(settle)).await?;
         }
         Ok(v1::SettleDeletionResponse {})
     }
@@ -294,13 +251,6 @@ fn cursor_of(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {
     cursor
 }
 
-fn settled(stream: StreamId) -> ApiError {
-    let message = format!(
-        "stream {stream} has no pending deletion. Either the stream was not deleted, or every node has \
-         already applied the deletion. To list deletions, run `meridian stream list --deleted`"
-    );
-    ApiError::new(Reason::StreamNotFound, message)
-}
 
 fn message(state: &Catalog, tenant: &str, deletion: &Deletion, strays: &[Stray]) -> v1::Deletion {
     let region = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();

@@ -11,20 +11,20 @@ use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 
-use crate::gateway::Gateway;
-use crate::metrics::RegionLabel;
-use crate::region::elsewhere::Holding;
-use crate::streams::pages::PageRoom;
+use crate::admin::Admin;
+use meridian_transport::metrics::RegionLabel;
+use meridian_reads::elsewhere::Holding;
+use meridian_transport::pages::PageRoom;
 
 /// The most rows of an answer.
 const PAGE: usize = 10_000;
 /// How often other regions are asked for what is missed.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-impl Gateway {
+impl Admin {
     /// The gaps of a tenant's streams, as far as the caller may see these.
     pub(crate) fn list_gaps(&self, request: &v1::ListGapsRequest) -> Result<v1::ListGapsResponse, ApiError> {
-        let principal = self.admit(&request.tenant)?;
+        let principal = self.gateway().admit(&request.tenant)?;
         let passed = match request.page_token.as_str() {
             "" => 0,
             token => token.parse().map_err(|_| {
@@ -37,9 +37,9 @@ impl Gateway {
         let state = self.catalog().state();
         let name = |gap: &Gap| {
             let row = state.stream(gap.lane.stream).filter(|row| row.tenant == principal.tenant)?;
-            self.sees_stream(&principal.tenant_name, &row.name).then(|| row.name.to_string())
+            self.gateway().sees_stream(&principal.tenant_name, &row.name).then(|| row.name.to_string())
         };
-        let gaps = self.standing_gaps();
+        let gaps = self.reads().standing_gaps();
         let rows = gaps.iter().filter_map(|(gap, standing)| {
             let origin = state.region(gap.lane.origin.region);
             Some(v1::RegionGap {
@@ -62,24 +62,6 @@ impl Gateway {
         Ok(page)
     }
 
-    /// Those that still mean something, with what.
-    fn standing_gaps(&self) -> Vec<(Gap, Standing)> {
-        let (state, home, now) = (self.catalog().state(), self.host().home().region, self.clock().now());
-        let standing = |gap: Gap| {
-            let standing = Standing::of(&gap, &state, home, now);
-            (gap, standing)
-        };
-        let gaps = self.region().gaps().all().into_iter().map(standing);
-        gaps.filter(|(_, standing)| *standing != Standing::Over).collect()
-    }
-
-    /// Those of a stream that the region would still keep.
-    pub(crate) fn missed_of(&self, stream: StreamId) -> Vec<Gap> {
-        let is_missed =
-            |(gap, standing): &(Gap, Standing)| gap.lane.stream == stream && *standing == Standing::Missed;
-        self.standing_gaps().into_iter().filter(is_missed).map(|(gap, _)| gap).collect()
-    }
-
     /// Looks for ever who has what this region misses: a region may come back that was away.
     pub async fn keep_looking_for_missed(self) {
         let mut looks = tokio::time::interval(LOOK_EVERY);
@@ -87,14 +69,14 @@ impl Gateway {
         loop {
             looks.tick().await;
             let mut streams: BTreeMap<StreamId, Vec<Gap>> = BTreeMap::new();
-            for (gap, _) in self.standing_gaps() {
+            for (gap, _) in self.reads().standing_gaps() {
                 streams.entry(gap.lane.stream).or_default().push(gap);
             }
             let mut holders = BTreeMap::new();
             for (stream, gaps) in streams {
-                let shards = gaps.iter().filter_map(|gap| self.shard_of(gap.lane)).collect();
-                let held = self.held_elsewhere(stream, &shards, None).await;
-                let kept_since = self.kept_since(stream).unwrap_or_default();
+                let shards = gaps.iter().filter_map(|gap| self.reads().shard_of(gap.lane)).collect();
+                let held = self.reads().held_elsewhere(stream, &shards, None).await;
+                let kept_since = self.reads().kept_since(stream).unwrap_or_default();
                 for gap in gaps {
                     let Gap { lane, first, next, .. } = gap;
                     // Its beginning may have expired, there as here.
@@ -112,7 +94,7 @@ impl Gateway {
     /// Shows how many events this region misses that its readers get from nowhere.
     pub(crate) fn collect_gaps(&self) {
         let missed = self
-            .standing_gaps()
+            .reads().standing_gaps()
             .into_iter()
             .filter(|(gap, standing)| *standing == Standing::Missed && self.gap_holders().of(gap).is_empty());
         let events: u64 = missed.map(|(gap, _)| gap.events()).sum();

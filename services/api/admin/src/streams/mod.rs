@@ -3,10 +3,10 @@
 //! Flows in: requests that name streams. Flows out: changes for the catalog, and its rows. Must never touch what a stream
 //! holds: regions drop events by what the catalog says.
 
-pub(crate) mod deletions;
-mod gaps;
+pub mod deletions;
+pub mod gaps;
 mod outlook;
-pub(crate) mod pages;
 pub(crate) mod retention;
 pub(crate) mod settings;
-pub(crate) mod stream_service;
+pub mod stream_service;
+mod stream_message;

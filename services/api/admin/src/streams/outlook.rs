@@ -8,7 +8,8 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_types::Timestamp;
 use meridian_wire::v1::NodeUsage;
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
+use crate::operate::overview::own_region::word_of;
 
 /// Of less than this it is not known how fast it grows.
 const RATE_NEEDS_MS: u64 = 60_000;
@@ -50,14 +51,14 @@ impl Kept {
     }
 }
 
-impl Gateway {
+
     /// When a disk of this region is full before anything of a stream goes. `kept`: of the whole stream, as if it were on one node.
-    pub(super) async fn disk_full_at(&self, kept: Kept, stream: &StreamRow, now: Timestamp) -> Option<u64> {
-        let home = self.me().region.as_str();
-        let nodes = self.node_rows().into_iter().filter(|node| node.region == home);
-        let words = join_all(nodes.map(|node| async move { self.word_of(&node).await })).await;
-        let placement = self.region().placement();
-        let shards = self.shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
+    pub(super) async fn disk_full_at(admin: &Admin, kept: Kept, stream: &StreamRow, now: Timestamp) -> Option<u64> {
+        let home = admin.me().region.as_str();
+        let nodes = admin.node_rows().into_iter().filter(|node| node.region == home);
+        let words = join_all(nodes.map(|node| async move { word_of(admin, &node).await })).await;
+        let placement = admin.region().placement();
+        let shards = admin.reads().shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
         let (nodes, replicas) = (words.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
         let on_each = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
         let kept = Kept { bytes: on_each(kept.bytes), most_bytes: kept.most_bytes.map(on_each), ..kept };
@@ -65,7 +66,7 @@ impl Gateway {
         let full = disks.filter_map(|disk| kept.fills(&disk)).min()?;
         Some(now.0.saturating_add(full))
     }
-}
+
 
 #[cfg(test)]
 mod tests {

@@ -13,12 +13,15 @@ use meridian_wire::v1::get_retention_request::WhatIf;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::region::digests::unknown_writer;
-use crate::region::extents::Extent;
-use crate::region::lane_read::LaneBatch;
+use crate::admin::Admin;
+use meridian_reads::digests::unknown_writer;
+use meridian_reads::extents::Extent;
+use meridian_reads::lane_read::LaneBatch;
 use crate::streams::outlook;
 use crate::streams::settings::settings_of;
+use crate::streams::outlook::disk_full_at;
+use meridian_gateway::subscribe::latest::latest;
+use meridian_gateway::subscribe::uneven_drops::note_uneven_trim;
 
 /// So many lanes are looked into at the same time.
 const AT_ONCE: usize = 16;
@@ -76,14 +79,14 @@ fn kept_by_size(extent: &Extent, most: Option<u64>) -> Offset {
     Offset(extent.start.0 + u64::try_from(gone).unwrap_or(events))
 }
 
-impl Gateway {
+impl Admin {
     /// The batch that holds an offset, or the one after it; none: the lane ends before.
     async fn stored_at(&self, lane: Lane, at: Offset) -> Result<Option<Stored>, ApiError> {
-        let shard = self.shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
-        let here = |_| self.read_here(lane, at, 1);
+        let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
+        let here = |_| self.reads().read_here(lane, at, 1);
         let there =
-            |node, _| async move { Ok((self.peers().read_lane(node, lane, at, 1).await?, BTreeSet::new())) };
-        let read = self.gather_all([shard], here, there).await?.pop();
+            |node, _| async move { Ok((self.reads().peers().read_lane(node, lane, at, 1).await?, BTreeSet::new())) };
+        let read = self.reads().gather_all([shard], here, there).await?.pop();
         Ok(read.and_then(|(batches, _)| batches.iter().find(|batch| batch.events > 0).map(Stored::of)))
     }
 
@@ -110,11 +113,11 @@ impl Gateway {
         &self,
         request: v1::TrimStreamRequest,
     ) -> Result<v1::TrimStreamResponse, ApiError> {
-        let (_, row) = self.stream(request.stream.as_ref()).await?;
+        let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
         let before = cursor_of(&row, &request.before)?;
         self.check_held(&row, &before).await?;
-        self.raise_feature_level(DROPS).await?;
-        Box::pin(self.note_uneven_trim(&row, &before)).await?;
+        self.gateway().raise_feature_level(DROPS).await?;
+        Box::pin(note_uneven_trim(self.gateway(), &row, &before)).await?;
         let all: Vec<(Lane, Offset)> = before.lanes().collect();
         let mut chunks = all.chunks(LANES).peekable();
         while let Some(lanes) = chunks.next() {
@@ -122,9 +125,9 @@ impl Gateway {
             lanes.iter().for_each(|(lane, next)| part.set(lane.origin, lane.partition, *next));
             // A node that has applied the last part has applied all.
             if chunks.peek().is_some() {
-                self.propose_change(Change::TrimStream(part)).await?;
+                self.gateway().propose_change(Change::TrimStream(part)).await?;
             } else {
-                self.commit_change(Change::TrimStream(part)).await?;
+                self.gateway().commit_change(Change::TrimStream(part)).await?;
             }
         }
         Ok(v1::TrimStreamResponse {})
@@ -134,7 +137,7 @@ impl Gateway {
     async fn check_held(&self, row: &StreamRow, cursor: &Cursor) -> Result<(), ApiError> {
         let deadline = Instant::now() + CATCH_UP_WITHIN;
         loop {
-            let ends = self.latest(row).await?;
+            let ends = latest(self.gateway(), row).await?;
             let end = |lane: Lane| ends.next(lane.origin, lane.partition);
             let Some((lane, next)) = cursor.lanes().find(|(lane, next)| *next > end(*lane)) else {
                 return Ok(());
@@ -158,7 +161,7 @@ impl Gateway {
         request: v1::GetRetentionRequest,
     ) -> Result<v1::GetRetentionResponse, ApiError> {
         self.check_readable()?;
-        let (_, row) = self.stream(request.stream.as_ref()).await?;
+        let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
         let (state, now) = (self.catalog().state(), self.clock().now());
         let in_force = state.keeping(row.id, self.host().home().region);
         let (ms, bytes) = (in_force.age.and_then(|age| u64::try_from(age.as_millis()).ok()), in_force.bytes);
@@ -187,7 +190,7 @@ impl Gateway {
                 bounds = Bounds { expired: Some(Timestamp(time)), ..Bounds::default() };
             }
         }
-        let extents = self.extents(row.id, self.shards_of_stream(&row), None).await?;
+        let extents = self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await?;
         let kept = stream::iter(extents).map(|extent| self.kept_of(extent, &bounds, now));
         let kept: Vec<Kept> = kept.buffered(AT_ONCE).try_collect().await?;
         let lacking = self.lacking(&kept, now).await?;
@@ -200,13 +203,13 @@ impl Gateway {
                     most_ms,
                     most_bytes: most_bytes.map(|most| most.saturating_mul(kept.len() as u64)),
                 };
-                self.disk_full_at(held, &row, now).await
+                disk_full_at(self, held, &row, now).await
             }
             None => None,
         };
         let lanes = kept.into_iter().map(|Kept { extent, oldest, begins, last_going }| {
             let writer = state.region(extent.lane.origin.region);
-            let lacking = self.shard_of(extent.lane).and_then(|shard| lacking.get(&shard));
+            let lacking = self.reads().shard_of(extent.lane).and_then(|shard| lacking.get(&shard));
             let is_going =
                 |first: Timestamp| last_going.is_some_and(|last| first.0 <= last.0 + AGES_WITHIN_MS);
             let lacking = lacking.into_iter().flatten().filter(|(_, first)| is_going(*first));
@@ -264,7 +267,7 @@ impl Gateway {
         let home = self.host().home();
         let going =
             kept.iter().filter(|kept| kept.begins > kept.extent.start && kept.extent.lane.origin == home);
-        let shards: BTreeSet<ShardId> = going.filter_map(|kept| self.shard_of(kept.extent.lane)).collect();
+        let shards: BTreeSet<ShardId> = going.filter_map(|kept| self.reads().shard_of(kept.extent.lane)).collect();
         let mut lacking = BTreeMap::new();
         for shard in shards {
             let (links, _) = self.at_risk_of([shard]).await?;

@@ -13,10 +13,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::catalog_changes::{PROPOSE_WITHIN, SPREAD_DEFAULT};
-use crate::gateway::Gateway;
-use crate::streams::pages::{PageRoom, message};
+use meridian_gateway::catalog_changes::{PROPOSE_WITHIN, SPREAD_DEFAULT};
+use crate::admin::Admin;
+use meridian_transport::pages::PageRoom;
+use super::stream_message::message;
 use crate::streams::settings::settings_of;
+use meridian_groups::protection::check_no_protected_groups;
 
 /// How long a call waits at most for other nodes to confirm a change.
 const SPREAD_WITHIN: Duration = Duration::from_secs(5);
@@ -29,7 +31,7 @@ fn spread_until(timeout_ms: u64) -> Instant {
 }
 
 /// Implements StreamService.
-pub(crate) struct Streams(pub Gateway);
+pub struct Streams(pub Admin);
 
 impl Streams {
     fn told(&self, unheard: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
@@ -45,20 +47,20 @@ impl Streams {
     async fn settings(&self, asked: Option<v1::StreamSettings>) -> Result<StreamSettings, ApiError> {
         let settings = settings_of(asked, &self.0.catalog().state())?;
         if settings.level() > 1 {
-            self.0.raise_feature_level(settings.level()).await?;
+            self.0.gateway().raise_feature_level(settings.level()).await?;
         }
         if event_bytes(&settings.labels) > EVENT_BYTES {
-            self.0.raise_feature_level(LARGE_EVENTS).await?;
+            self.0.gateway().raise_feature_level(LARGE_EVENTS).await?;
         }
         Ok(settings)
     }
 
     async fn create(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, ApiError> {
-        let (principal, name) = self.0.named(request.stream.as_ref())?;
+        let (principal, name) = self.0.gateway().named(request.stream.as_ref())?;
         let until = spread_until(request.timeout_ms);
         let settings = self.settings(request.settings).await?;
         let change = Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings });
-        let (outcome, unheard) = self.0.commit_change_by(change, PROPOSE_WITHIN, until).await?;
+        let (outcome, unheard) = self.0.gateway().commit_change_by(change, PROPOSE_WITHIN, until).await?;
         match outcome {
             Outcome::StreamCreated { stream, created } => {
                 let stream = Some(message(principal.tenant_name.as_str(), &stream));
@@ -69,7 +71,7 @@ impl Streams {
     }
 
     async fn update(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ApiError> {
-        let (principal, row) = self.0.stream(request.stream.as_ref()).await?;
+        let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let mut asked = request.settings;
         if let Some(asked) = asked.as_mut().filter(|_| !request.has_region_retention) {
             // A client of an earlier release has read the settings without it, and did not mean to drop it.
@@ -84,7 +86,7 @@ impl Streams {
         let settings = self.settings(asked).await?;
         let expected_version = (request.expected_version > 0).then_some(request.expected_version);
         let change = Change::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
-        match self.0.commit_change(change).await? {
+        match self.0.gateway().commit_change(change).await? {
             Outcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {
                 stream: Some(message(principal.tenant_name.as_str(), &stream)),
             }),
@@ -94,12 +96,12 @@ impl Streams {
 
     async fn delete(&self, request: &v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, ApiError> {
         let until = spread_until(request.timeout_ms);
-        let (_, row) = self.0.stream_meant(request.stream.as_ref(), request.stream_id).await?;
-        Box::pin(self.0.check_no_protected_groups(&row)).await?;
+        let (_, row) = self.0.gateway().stream_meant(request.stream.as_ref(), request.stream_id).await?;
+        Box::pin(check_no_protected_groups(self.0.groups(), &row)).await?;
         self.0.keep_deletions().await;
         let held = self.0.held_of(&row).await;
         let (outcome, unheard) =
-            self.0.commit_change_by(Change::DeleteStream(row.id), PROPOSE_WITHIN, until).await?;
+            self.0.gateway().commit_change_by(Change::DeleteStream(row.id), PROPOSE_WITHIN, until).await?;
         match outcome {
             Outcome::StreamDeleted(stream) => {
                 let told = self.told(&unheard);
@@ -111,7 +113,7 @@ impl Streams {
     }
 
     fn list(&self, request: &v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ApiError> {
-        let principal = self.0.admit(&request.tenant)?;
+        let principal = self.0.gateway().admit(&request.tenant)?;
         let after = match request.page_token.as_str() {
             "" => None,
             token => Some(StreamName::new(token).map_err(|_| {
@@ -124,9 +126,9 @@ impl Streams {
         let size = if request.page_size == 0 { PAGE } else { request.page_size.min(PAGE) } as usize;
         let state = self.0.catalog().state();
         let tenant = &principal.tenant_name;
-        let sees_all = self.0.sees(&Resource::Tenant(tenant.clone()));
+        let sees_all = self.0.gateway().sees(&Resource::Tenant(tenant.clone()));
         let is_listed = |name: &StreamName| {
-            has_part(name.as_str(), &request.name_contains) && (sees_all || self.0.sees_stream(tenant, name))
+            has_part(name.as_str(), &request.name_contains) && (sees_all || self.0.gateway().sees_stream(tenant, name))
         };
         let listed = |after| {
             let names = state.stream_names(principal.tenant, after);
@@ -172,15 +174,15 @@ impl v1::stream_service_server::StreamService for Streams {
         &self,
         request: Request<v1::CreateStreamRequest>,
     ) -> Result<Response<v1::CreateStreamResponse>, Status> {
-        self.0.answer(self.create(request.into_inner()).await)
+        self.0.gateway().answer(self.create(request.into_inner()).await)
     }
 
     async fn get_stream(
         &self,
         request: Request<v1::GetStreamRequest>,
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
-        let found = self.0.stream(request.get_ref().stream.as_ref()).await;
-        self.0.answer(found.map(|(principal, row)| {
+        let found = self.0.gateway().stream(request.get_ref().stream.as_ref()).await;
+        self.0.gateway().answer(found.map(|(principal, row)| {
             let stream = Some(message(principal.tenant_name.as_str(), &row));
             v1::GetStreamResponse { stream }
         }))
@@ -190,42 +192,42 @@ impl v1::stream_service_server::StreamService for Streams {
         &self,
         request: Request<v1::ListStreamsRequest>,
     ) -> Result<Response<v1::ListStreamsResponse>, Status> {
-        self.0.answer(self.list(request.get_ref()))
+        self.0.gateway().answer(self.list(request.get_ref()))
     }
 
     async fn update_stream(
         &self,
         request: Request<v1::UpdateStreamRequest>,
     ) -> Result<Response<v1::UpdateStreamResponse>, Status> {
-        self.0.answer(self.update(request.into_inner()).await)
+        self.0.gateway().answer(self.update(request.into_inner()).await)
     }
 
     async fn delete_stream(
         &self,
         request: Request<v1::DeleteStreamRequest>,
     ) -> Result<Response<v1::DeleteStreamResponse>, Status> {
-        self.0.answer(self.delete(request.get_ref()).await)
+        self.0.gateway().answer(self.delete(request.get_ref()).await)
     }
 
     async fn trim_stream(
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        self.0.answer(self.0.trim(request.into_inner()).await)
+        self.0.gateway().answer(self.0.trim(request.into_inner()).await)
     }
 
     async fn list_deletions(
         &self,
         request: Request<v1::ListDeletionsRequest>,
     ) -> Result<Response<v1::ListDeletionsResponse>, Status> {
-        self.0.answer(self.0.list_deletions(request.get_ref()).await)
+        self.0.gateway().answer(self.0.list_deletions(request.get_ref()).await)
     }
 
     async fn settle_deletion(
         &self,
         request: Request<v1::SettleDeletionRequest>,
     ) -> Result<Response<v1::SettleDeletionResponse>, Status> {
-        self.0.answer(self.0.settle_deletion(request.into_inner()).await)
+        self.0.gateway().answer(self.0.settle_deletion(request.into_inner()).await)
     }
 }
 
@@ -234,7 +236,7 @@ mod tests {
     use meridian_wire::Message as _;
 
     use super::*;
-    use crate::streams::pages::PAGE_BYTES;
+    use meridian_transport::pages::PAGE_BYTES;
 
     fn stream(number: usize, label: usize) -> v1::Stream {
         let labels = [("about".to_owned(), "x".repeat(label))].into();

@@ -11,6 +11,7 @@ use meridian_types::{Principal, StreamId, StreamName, TenantName};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::gateway::Gateway;
+use meridian_types::Cursor;
 
 /// So many tenants an error names.
 const NAMED: usize = 20;
@@ -20,7 +21,7 @@ impl Gateway {
     ///
     /// # Errors
     /// PERMISSION_DENIED, whether it is there or not.
-    pub(crate) fn may_as_owner(&self, state: &Catalog, organisation: &str) -> Result<(), ApiError> {
+    pub fn may_as_owner(&self, state: &Catalog, organisation: &str) -> Result<(), ApiError> {
         let row = state.billing().organisation(organisation);
         if self.principal().zip(row).is_some_and(|(principal, row)| row.is_owned_by(principal)) {
             return Ok(());
@@ -35,7 +36,7 @@ impl Gateway {
     ///
     /// # Errors
     /// NOT_READY, BAD_NAME, INVALID_ARGUMENT, PERMISSION_DENIED, TENANT_NOT_FOUND.
-    pub(crate) fn admit(&self, tenant: &str) -> Result<Principal, ApiError> {
+    pub fn admit(&self, tenant: &str) -> Result<Principal, ApiError> {
         let name = self.tenant_name(tenant)?;
         self.may(&Resource::Tenant(name.clone()))?;
         self.acting_for(name)
@@ -55,7 +56,7 @@ impl Gateway {
     ///
     /// # Errors
     /// INVALID_ARGUMENT: there are several.
-    pub(crate) fn own_tenant(&self) -> Result<TenantName, ApiError> {
+    pub fn own_tenant(&self) -> Result<TenantName, ApiError> {
         let Some(principal) = self.principal() else { return Ok(TenantName::default()) };
         let state = self.catalog().state();
         if let Some(home) = state.access().home(principal) {
@@ -105,7 +106,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Those of [`Gateway::admit`], STREAM_NOT_FOUND, CATALOG_UNAVAILABLE.
-    pub(crate) async fn stream(
+    pub async fn stream(
         &self,
         stream: Option<&v1::StreamRef>,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
@@ -116,7 +117,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Those of [`Gateway::stream`], and STREAM_RECREATED if the name is a later stream's.
-    pub(crate) async fn stream_meant(
+    pub async fn stream_meant(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
@@ -165,7 +166,7 @@ impl Gateway {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND.
-    pub(crate) fn local_stream(
+    pub fn local_stream(
         &self,
         principal: &Principal,
         name: &StreamName,
@@ -184,7 +185,7 @@ impl Gateway {
     }
 
     /// The principal and the stream's name, without a lookup.
-    pub(crate) fn named(&self, stream: Option<&v1::StreamRef>) -> Result<(Principal, StreamName), ApiError> {
+    pub fn named(&self, stream: Option<&v1::StreamRef>) -> Result<(Principal, StreamName), ApiError> {
         let (tenant, name) = self.names(stream)?;
         self.may(&Resource::Stream(tenant.clone(), name.clone()))?;
         Ok((self.acting_for(tenant)?, name))
@@ -213,6 +214,63 @@ impl Gateway {
             .map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?;
         Ok((tenant, name))
     }
+
+
+    /// A cursor before a deleted stream's stray events and behind all others.
+    pub(crate) async fn before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
+        let state = self.catalog().state();
+        let deletion = state.deletion(stream).ok_or_else(|| settled(stream))?;
+        let mut cursor = Cursor::start(stream);
+        for extent in self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await? {
+            let first = deletion.strays_from(extent.lane).map_or(extent.end, |first| first.max(extent.start));
+            cursor.set(extent.lane.origin, extent.lane.partition, first);
+        }
+        Ok(cursor)
+    }
+
+
+    /// A deleted stream that still has something to decide.
+    pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
+        let state = self.catalog().state();
+        state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| settled(stream))
+    }
+
+
+    /// The same, where the caller names the stream too.
+    pub(crate) fn deleted_stream_named(
+        &self,
+        named: Option<&v1::StreamRef>,
+        stream: StreamId,
+    ) -> Result<Arc<StreamRow>, ApiError> {
+        let (principal, name) = self.named(named)?;
+        let row = self.deleted_stream(stream)?;
+        // Who may not read it does not learn its name.
+        if row.tenant != principal.tenant || !self.sees_stream(&principal.tenant_name, &row.name) {
+            return Err(settled(stream));
+        }
+        if row.name != name {
+            let message = format!("the deleted stream {stream} was named {}, not {name}", row.name);
+            return Err(ApiError::new(Reason::InvalidArgument, message));
+        }
+        Ok(row)
+    }
+
+
+    /// The stream of a subscription; none: it is gone.
+    pub fn row_to_read(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
+        let state = self.catalog().state();
+        let deleted = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
+        state.stream(stream).or(deleted).cloned()
+    }
+
+}
+
+pub fn settled(stream: StreamId) -> ApiError {
+    let message = format!(
+        "stream {stream} has no pending deletion. Either the stream was not deleted, or every node has \
+         already applied the deletion. To list deletions, run `meridian stream list --deleted`"
+    );
+    ApiError::new(Reason::StreamNotFound, message)
 }
 
 /// The retriable error of a node that cannot tell whether a stream or partition exists.

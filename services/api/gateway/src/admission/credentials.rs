@@ -9,11 +9,11 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::caller::{KnownBy, LoggedIn};
-use crate::transport::connections::Connection;
+use meridian_transport::connections::Connection;
 
 /// Why it is not known who calls.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CallerRefused {
+pub enum CallerRefused {
     #[error(
         "authentication is required: provide an API key in MERIDIAN_API_KEY or as metadata \
          `authorization: Bearer mk_…`. A TLS listener also accepts a client certificate"

@@ -13,14 +13,14 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::gateway::Gateway;
-use crate::transport::connections::Connection;
-use crate::transport::metering::patience;
+use meridian_transport::connections::Connection;
+use meridian_transport::metering::patience;
 
 type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// Lets calls in to what `service` makes.
 #[derive(Clone)]
-pub(crate) struct Door<F> {
+pub struct Door<F> {
     gateway: Gateway,
     service: F,
 }

@@ -17,29 +17,29 @@ const GAP: Duration = Duration::from_secs(1);
 /// So many with one.
 const AT_ONCE: usize = 1000;
 
-impl Gateway {
+
     /// A key was seen.
-    pub fn note_used(&self, state: &Catalog, id: KeyId) {
-        let now = self.clock().now();
+    pub fn note_used(gateway: &Gateway, state: &Catalog, id: KeyId) {
+        let now = gateway.clock().now();
         let is_noted = |last: u64| now.0 < last.saturating_add(TO_THE.as_millis() as u64);
         let last = state.access().key(id).and_then(|key| key.last_used);
         if !last.is_some_and(|last| is_noted(last.0)) {
-            self.used_keys().insert(id, now, last.is_none());
+            gateway.used_keys().insert(id, now, last.is_none());
         }
     }
 
     /// Notes the use of keys for as long as the node runs.
-    pub async fn keep_noting_keys(self) {
+    pub async fn keep_noting_keys(gateway: Gateway) {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(NOTE_EVERY) => {}
-                () = self.used_keys().first_use() => {}
+                () = gateway.used_keys().first_use() => {}
             }
-            let used = self.used_keys().ids();
+            let used = gateway.used_keys().ids();
             for ids in used.chunks(AT_ONCE) {
                 let change = Change::ChangeAccess(AccessChange::NoteKeysUsed(ids.to_vec()));
-                match self.propose_change(change).await {
-                    Ok(_) => self.used_keys().noted(ids),
+                match gateway.propose_change(change).await {
+                    Ok(_) => gateway.used_keys().noted(ids),
                     // They are noted next time.
                     Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
                 }
@@ -47,4 +47,4 @@ impl Gateway {
             tokio::time::sleep(GAP).await;
         }
     }
-}
+

@@ -13,6 +13,7 @@ use meridian_wire::ApiError;
 use super::credentials::{CallerRefused, caller_named, known_by};
 use crate::gateway::Gateway;
 use crate::gateway::caller::LoggedIn;
+use crate::admission::key_use::note_used;
 
 impl Gateway {
     /// Lets somebody log in with an API key. Who may not is noted for the audit stream.
@@ -23,7 +24,7 @@ impl Gateway {
         let state = self.catalog().state();
         match valid_key(&state, self.clock().now(), key) {
             Ok(key) => {
-                self.note_used(&state, key.id);
+                note_used(self, &state, key.id);
                 Ok(key)
             }
             Err(refused) => Err(self.refuse_login(refused, from)),
@@ -34,7 +35,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`Gateway::log_in`].
-    pub(crate) fn log_in_by(
+    pub fn log_in_by(
         &self,
         proof: &Proof,
         from: SocketAddr,
@@ -42,7 +43,7 @@ impl Gateway {
         let state = self.catalog().state();
         let refused = match state.access().key_proven_by(proof) {
             Some((key, signature)) if key.is_valid_at(self.clock().now()) => {
-                self.note_used(&state, key.id);
+                note_used(self, &state, key.id);
                 return Ok((key.clone(), signature));
             }
             Some((key, _)) => KeyRefused::Expired(key.id).into(),
@@ -57,7 +58,7 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED: it is nobody's who may call. NOT_READY.
-    pub(crate) fn log_in_as(&self, name: &str, from: SocketAddr) -> Result<PrincipalName, ApiError> {
+    pub fn log_in_as(&self, name: &str, from: SocketAddr) -> Result<PrincipalName, ApiError> {
         let known = caller_named(name).and_then(|caller| {
             known_by(&self.catalog().state(), self.clock().now(), &LoggedIn::Certificate(caller))
         });
@@ -65,7 +66,7 @@ impl Gateway {
     }
 
     /// The error for somebody who may not, noted for the audit stream.
-    pub(crate) fn refuse_login(&self, refused: CallerRefused, from: SocketAddr) -> ApiError {
+    pub fn refuse_login(&self, refused: CallerRefused, from: SocketAddr) -> ApiError {
         let error = self.unknown(refused);
         self.for_call("/session", &HeaderMap::new(), Some(from)).refused(&error);
         error

@@ -4,9 +4,9 @@
 //! caller alone and lets it do what it was granted, the stream's row, or a refusal. Nothing behind it may look at credentials, and
 //! it must never do what was asked for.
 
-pub(crate) mod admit;
-pub(crate) mod credentials;
-pub(crate) mod door;
-mod key_use;
-mod login;
-mod permission;
+pub mod admit;
+pub mod credentials;
+pub mod door;
+pub mod key_use;
+pub mod login;
+pub mod permission;

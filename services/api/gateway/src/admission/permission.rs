@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use super::credentials::{CallerRefused, caller_of, still_known};
 use crate::gateway::Gateway;
 use crate::gateway::caller::{Caller, Known, KnownBy};
-use crate::transport::connections::Connection;
+use meridian_transport::connections::Connection;
+use crate::admission::key_use::note_used;
 
 /// How often it is looked whether an open call is still allowed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -31,7 +32,7 @@ impl Gateway {
         let known = caller_of(&state, self.clock().now(), request);
         let (principal, by) = known.map_err(|refused| self.unknown(refused))?;
         if let KnownBy::Key(id) = by {
-            self.note_used(&state, id);
+            note_used(self, &state, id);
         }
         self.admit_principal(request.uri().path(), principal, by, connection)
     }
@@ -45,7 +46,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`Gateway::admit_call`].
-    pub(crate) fn admit_passed_on(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
+    pub fn admit_passed_on(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
         if !self.config().authentication {
             return Ok(self.on_behalf_of(Caller::Anyone(None)));
         }
@@ -66,7 +67,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`Gateway::admit_call`].
-    pub(crate) fn admit_principal(
+    pub fn admit_principal(
         &self,
         path: &str,
         principal: PrincipalName,
@@ -92,7 +93,7 @@ impl Gateway {
     ///
     /// # Errors
     /// PERMISSION_DENIED, whether it is there or not.
-    pub(crate) fn may(&self, on: &Resource) -> Result<(), ApiError> {
+    pub fn may(&self, on: &Resource) -> Result<(), ApiError> {
         let Caller::Known(known) = self.caller() else { return Ok(()) };
         self.decide(known, on)?;
         let mut last = known.on.lock();
@@ -124,25 +125,25 @@ impl Gateway {
     }
 
     /// Whether the caller finds a row in a list.
-    pub(crate) fn sees(&self, on: &Resource) -> bool {
+    pub fn sees(&self, on: &Resource) -> bool {
         let Caller::Known(known) = self.caller() else { return true };
         let Needs::Permission(permission, _) = known.needs else { return true };
         self.catalog().state().access().decide(&known.principal, permission, on).is_ok()
     }
 
     /// The same for a stream.
-    pub(crate) fn sees_stream(&self, tenant: &TenantName, stream: &StreamName) -> bool {
+    pub fn sees_stream(&self, tenant: &TenantName, stream: &StreamName) -> bool {
         self.principal().is_none() || self.sees(&Resource::Stream(tenant.clone(), stream.clone()))
     }
 
     /// Whether the caller was granted anything that concerns a tenant.
-    pub(crate) fn sees_any_of(&self, tenant: &TenantName) -> bool {
+    pub fn sees_any_of(&self, tenant: &TenantName) -> bool {
         let Some(principal) = self.principal() else { return true };
         self.catalog().state().access().grants().has_any_in(principal, tenant)
     }
 
     /// Who calls, where that is asked.
-    pub(crate) fn principal(&self) -> Option<&PrincipalName> {
+    pub fn principal(&self) -> Option<&PrincipalName> {
         match self.caller() {
             Caller::Known(known) => Some(&known.principal),
             Caller::Nobody | Caller::Anyone(_) => None,
@@ -150,7 +151,7 @@ impl Gateway {
     }
 
     /// Resolves once a call that goes on for long is not allowed any more: its key was revoked or has expired, or a grant was taken away.
-    pub(crate) async fn until_refused(&self) -> ApiError {
+    pub async fn until_refused(&self) -> ApiError {
         let Caller::Known(known) = self.caller() else { return std::future::pending().await };
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -182,7 +183,7 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED: its key was revoked or has expired, or its account is gone.
-    pub(crate) fn check_still_known(&self) -> Result<(), ApiError> {
+    pub fn check_still_known(&self) -> Result<(), ApiError> {
         let Caller::Known(known) = self.caller() else { return Ok(()) };
         Ok(still_known(&self.catalog().state(), self.clock().now(), &known.principal, known.by)?)
     }

@@ -43,7 +43,7 @@ pub(crate) enum PermissionOn {
 
 /// What a record tells that its request does not: a key's id alone says nothing to who reads it once the key is gone.
 #[derive(Clone, Copy)]
-pub(crate) struct Known<'a> {
+pub struct Known<'a> {
     /// What there is before the change.
     pub catalog: &'a Catalog,
     /// The region whose node makes it.
@@ -54,7 +54,7 @@ pub(crate) struct Known<'a> {
 
 /// The id of an API key that is made next: chosen before, so that the record of the request has it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NewKey(pub KeyId);
+pub struct NewKey(pub KeyId);
 
 impl Asked {
     /// Reads the request of a change.

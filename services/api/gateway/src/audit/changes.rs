@@ -27,7 +27,7 @@ type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// What a call came to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub struct Ended {
     outcome: String,
     message: Option<String>,
 }
@@ -100,7 +100,7 @@ fn whole(message: Bytes, trailers: Option<HeaderMap>) -> Body {
 
 impl Gateway {
     /// The gateway for a call, as it came in. Where nobody is asked who calls, nothing is recorded.
-    pub(crate) fn for_call(&self, path: &str, headers: &HeaderMap, from: Option<SocketAddr>) -> Self {
+    pub fn for_call(&self, path: &str, headers: &HeaderMap, from: Option<SocketAddr>) -> Self {
         if !self.config().authentication {
             return self.clone();
         }
@@ -215,7 +215,7 @@ impl Gateway {
     ///
     /// # Errors
     /// AUDIT_UNAVAILABLE: it cannot be recorded, and was not made.
-    pub(crate) async fn recorded<T>(
+    pub async fn recorded<T>(
         &self,
         event: AuditEvent,
         change: impl Future<Output = T>,
@@ -234,7 +234,7 @@ impl Gateway {
     }
 
     /// Notes that another node has refused a call that this one passed on.
-    pub(crate) fn note_refused_there(&self, answer: &Response<Body>) {
+    pub fn note_refused_there(&self, answer: &Response<Body>) {
         if self.incoming().is_some()
             && let Some(error) =
                 Status::from_header_map(answer.headers()).as_ref().and_then(ApiError::from_status)

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::audit::changes::Ended;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
+use crate::own_events::publish_own;
 
 /// How long a region may take to store a record that a change waits for: about an election.
 const STORED_WITHIN: Duration = Duration::from_secs(3);
@@ -53,12 +54,12 @@ fn event_of(json: Bytes) -> Event {
 
 impl Gateway {
     /// Whether changes and refusals are recorded: where callers say who they are, and all nodes know the stream.
-    pub(crate) fn keeps_audit(&self) -> bool {
+    pub fn keeps_audit(&self) -> bool {
         self.config().authentication && self.catalog().state().feature_level() >= AUDIT
     }
 
     /// A record of the present call; without one, of what this node does by itself.
-    pub(crate) fn audit_event(&self, stage: AuditStage) -> AuditEvent {
+    pub fn audit_event(&self, stage: AuditStage) -> AuditEvent {
         let me = self.me();
         let (time_ms, region) = (self.clock().now().0, me.region.to_string());
         let event = AuditEvent { stage, time_ms, node: me.node.0, region, ..AuditEvent::default() };
@@ -154,7 +155,7 @@ impl Gateway {
     fn publish_audit(&self, records: Vec<Bytes>, within: Duration) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let row = self.open_audit().await?;
-            self.publish_own(&row, records.into_iter().map(event_of).collect(), within).await.map(drop)
+            publish_own(self, &row, records.into_iter().map(event_of).collect(), within).await.map(drop)
         })
     }
 

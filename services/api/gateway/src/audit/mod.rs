@@ -4,8 +4,8 @@
 //! never let a change be made whose record is not stored.
 
 mod answered;
-pub(crate) mod asked;
+pub mod asked;
 mod asked_billing;
 mod asked_lists;
-pub(crate) mod changes;
-pub(crate) mod journal;
+pub mod changes;
+pub mod journal;

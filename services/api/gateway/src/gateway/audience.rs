@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::transport::byte_budget::{ByteBudget, BytePermit};
+use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Memory for answers that are kept for other readers, over all streams.
 pub const SHARED_ANSWER_BYTES: u64 = 16 << 20;

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::transport::byte_budget::ByteBudget;
-use crate::transport::call_limits::MESSAGE_BYTES;
+use meridian_transport::byte_budget::ByteBudget;
 
 /// Memory for the decoded events of large publishes, over all of them: several of the largest.
 pub const DECODED_BYTES: u64 = 64 << 20;
@@ -14,16 +13,11 @@ pub const CURSOR_BYTES: u64 = 48 << 20;
 /// Memory for batches that are split for subscribers, besides the batches themselves: several of the largest.
 pub const OPENED_BYTES: u64 = 64 << 20;
 
-/// Memory for lanes that are digested at the same time, over all calls: one full pass, and some more.
-const LANES_BYTES: u64 = 32 << 20;
-/// The same with the read buffer.
-pub const DIGEST_BYTES: u64 = LANES_BYTES + MESSAGE_BYTES as u64;
-
 /// Memory for metering, but for the books: reports that wait for a second region, and frames that are written and read.
 pub const USAGE_BYTES: u64 = 32 << 20;
 
 /// See the module.
-pub(crate) struct Budgets {
+pub struct Budgets {
     /// Messages of requests, until the shard is done with them.
     pub requests: Arc<ByteBudget>,
     /// Decoded events of large publishes.
@@ -32,8 +26,6 @@ pub(crate) struct Budgets {
     pub delivery: Arc<ByteBudget>,
     /// Large cursors.
     pub cursors: Arc<ByteBudget>,
-    /// Digests of many lanes.
-    pub digests: Arc<ByteBudget>,
     /// Batches that are split.
     pub opened: Arc<ByteBudget>,
     /// The keys of readers that want the latest event of each.
@@ -48,7 +40,6 @@ impl Budgets {
             decoded: ByteBudget::new(DECODED_BYTES),
             delivery: ByteBudget::new(delivery_bytes),
             cursors: ByteBudget::new(CURSOR_BYTES),
-            digests: ByteBudget::new(LANES_BYTES),
             opened: ByteBudget::new(OPENED_BYTES),
             keys: ByteBudget::new(key_bytes),
         }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use meridian_access::{KeyId, Needs, PrincipalName, Resource};
 use parking_lot::Mutex;
 
-use crate::transport::connections::Connection;
+use meridian_transport::connections::Connection;
 
 /// On whose behalf a gateway acts.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Caller {
+pub enum Caller {
     /// Nobody's: the node's own work, which asks for no permission.
     #[default]
     Nobody,
@@ -21,7 +21,7 @@ pub(crate) enum Caller {
 
 /// A principal, and its call.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub struct Known {
     pub principal: PrincipalName,
     pub by: KnownBy,
     /// None: another node passes the call on.
@@ -33,7 +33,7 @@ pub(crate) struct Known {
 
 /// How a principal showed who it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KnownBy {
+pub enum KnownBy {
     Key(KeyId),
     /// That of its connection.
     Certificate,
@@ -43,7 +43,7 @@ pub(crate) enum KnownBy {
 
 /// What somebody has shown to log in, at the console or where another protocol is spoken; in the extensions of the calls of their session.
 #[derive(Clone, Debug)]
-pub(crate) enum LoggedIn {
+pub enum LoggedIn {
     /// An API key.
     Key(KeyId),
     /// A certificate, which lasts as long as the connection, of whom it names.

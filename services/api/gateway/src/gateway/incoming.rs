@@ -11,7 +11,7 @@ const CHOSEN_BYTES: usize = 128;
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub struct Incoming {
     /// What is called; none: nobody may call that.
     pub call: Option<&'static Call>,
     /// Where the connection comes from.

@@ -10,7 +10,7 @@ const BOOT_BITS: u32 = 24;
 const NODE_BITS: u32 = 15;
 
 /// 15 bits of node, 24 of its boot counter, 24 of a counter.
-pub(crate) struct ProducerIds {
+pub struct ProducerIds {
     node: NodeId,
     boot: Boot,
     given: AtomicU64,

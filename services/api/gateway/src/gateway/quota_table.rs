@@ -1,8 +1,8 @@
 //! The quotas as this node enforces them. Callers read the table without a lock; one task replaces it when the catalog's quotas change.
 
-pub(crate) mod account;
-pub(crate) mod allowance;
-pub(crate) mod limit;
+pub mod account;
+pub mod allowance;
+pub mod limit;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use self::account::{Account, Payer};
 use self::allowance::Allowance;
-use crate::transport::byte_budget::ByteBudget;
+use meridian_transport::byte_budget::ByteBudget;
 
 /// Memory for the first batches of streams that wait for their quotas, over all of them: whose a stream is shows only in its first batch.
 pub const HELD_BACK_BYTES: u64 = 16 << 20;
@@ -28,7 +28,7 @@ pub(crate) type Demands = HashMap<String, Vec<v1::QuotaDemand>>;
 
 /// Everybody who has a quota.
 #[derive(Default)]
-pub(crate) struct Accounts {
+pub struct Accounts {
     pub tenants: BTreeMap<TenantId, Arc<Account>>,
     pub principals: BTreeMap<PrincipalName, Arc<Account>>,
 }
@@ -46,7 +46,7 @@ impl Accounts {
 }
 
 /// See the module.
-pub(crate) struct QuotaTable {
+pub struct QuotaTable {
     accounts: ArcSwap<Accounts>,
     /// Rates count their time from here.
     began: Instant,

@@ -13,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use tokio::time::Instant;
 
 use super::busiest_streams::{BusiestStreams, Passed};
-use crate::metrics::{Metrics, SetCounter as _, StreamLabel};
+use meridian_transport::metrics::{Metrics, SetCounter as _, StreamLabel};
 
 const GROUP: usize = 256;
 /// The catalog numbers a cluster's streams one after the other, from some number on. Those after the first million are counted together.
@@ -23,7 +23,7 @@ const OTHERS: &str = "(others)";
 
 /// Of a stream, since they were last read.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub struct Counts {
     published_events: AtomicU64,
     published_bytes: AtomicU64,
     delivered_events: AtomicU64,
@@ -66,7 +66,7 @@ struct Group {
 }
 
 /// See the module.
-pub(crate) struct StreamCounts {
+pub struct StreamCounts {
     groups: Box<[OnceLock<Group>]>,
     beyond: Counts,
     read: Mutex<Read>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_wire::{ApiError, Reason};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::metrics::Metrics;
+use meridian_transport::metrics::Metrics;
 
 /// The places for subscribers.
 pub(crate) struct SubscriberPlaces {

@@ -20,7 +20,7 @@ const NAMED_ROWS: usize = 1 << 16;
 
 /// What somebody has used of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Tallied {
+pub struct Tallied {
     pub tenant: TenantId,
     /// None: it is of none of the tenant's streams.
     pub stream: Option<StreamId>,
@@ -36,7 +36,7 @@ pub(crate) struct Tallied {
 
 /// The numbers of a [`Tallied`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Used {
+pub struct Used {
     pub ingress_bytes: u64,
     pub doubtful_bytes: u64,
     pub egress_bytes: u64,
@@ -84,7 +84,7 @@ impl Rows {
 struct Sheet(Mutex<Rows>);
 
 /// See the module.
-pub(crate) struct Tally {
+pub struct Tally {
     sheets: Arc<[Sheet]>,
     is_on: AtomicBool,
 }
@@ -153,7 +153,7 @@ fn own_sheet() -> usize {
 }
 
 /// A batch that its shard has. It is counted when this is dropped: as doubtful, unless the shard has answered.
-pub(crate) struct Handed {
+pub struct Handed {
     sheets: Arc<[Sheet]>,
     place: Place,
     by: Option<Arc<Known>>,

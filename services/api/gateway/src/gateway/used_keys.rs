@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 /// When each was seen last.
 #[derive(Debug, Default)]
-pub(crate) struct UsedKeys {
+pub struct UsedKeys {
     seen: Mutex<BTreeMap<KeyId, Timestamp>>,
     first: Notify,
 }

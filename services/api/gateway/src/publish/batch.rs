@@ -19,7 +19,9 @@ use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::Limit;
 use crate::gateway::tally::Handed;
 use crate::publish::sent_batch::SentBatch;
-use crate::transport::byte_budget::BytePermit;
+use meridian_transport::byte_budget::BytePermit;
+use crate::publish::limits::limits_of;
+use crate::quotas::counting::count_handed;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const RETRY_SOON: Duration = Duration::from_millis(100);
@@ -44,7 +46,7 @@ pub(crate) fn not_in_time() -> ApiError {
 
 /// The permits that a batch holds for as long as the node has it in memory.
 #[derive(Default)]
-pub(crate) struct BatchMemory {
+pub struct BatchMemory {
     _message: BytePermit,
     _events: BytePermit,
 }
@@ -57,7 +59,7 @@ impl BatchMemory {
 }
 
 /// A batch in its shard's queue. It holds its permits until the shard is done with it, also when the client has gone.
-pub(crate) struct QueuedBatch {
+pub struct QueuedBatch {
     answer: Option<oneshot::Receiver<Result<Ack, Reject>>>,
     held: BatchMemory,
     deadline: Instant,
@@ -74,7 +76,7 @@ impl QueuedBatch {
 
 /// What a client waits for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Awaited {
+pub struct Awaited {
     /// So many regions are to have the batch, this one included.
     pub regions: u32,
     /// No longer than until then.
@@ -83,7 +85,7 @@ pub(crate) struct Awaited {
 
 /// Whose a batch is.
 #[derive(Clone, Copy)]
-pub(crate) enum Sender {
+pub enum Sender {
     /// A client of the bus, and how the partition was chosen by key.
     Client(Option<Choice>),
     /// A client of Kafka: the batch may be part of a transaction.
@@ -91,7 +93,7 @@ pub(crate) enum Sender {
 }
 
 /// A valid batch that is not queued yet.
-pub(crate) struct CheckedBatch {
+pub struct CheckedBatch {
     pub publish: Publish,
     pub info: BatchInfo,
     pub shard: ShardId,
@@ -151,7 +153,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Why it is refused.
-    pub(crate) fn check_publish(
+    pub fn check_publish(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -173,7 +175,7 @@ impl Gateway {
         payer.check_booked()?;
         payer.take(Limit::Ingress, batch.len() as u64);
         payer.take(Limit::Requests, 1);
-        let limits = self.limits_of(stream, sender);
+        let limits = limits_of(self, stream, sender);
         let (accepted, choice) = match sender {
             Sender::Client(choice) => (accept(batch, &limits), choice),
             Sender::Guest => {
@@ -193,7 +195,7 @@ impl Gateway {
     ///
     /// # Errors
     /// There is no such partition.
-    pub(crate) fn check_marker(
+    pub fn check_marker(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -215,14 +217,14 @@ impl Gateway {
     ///
     /// # Errors
     /// Why it is refused.
-    pub(crate) fn check_batch(
+    pub fn check_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
         awaited: Awaited,
     ) -> Result<CheckedBatch, ApiError> {
-        let accepted = accept(batch, &self.limits_of(stream, Sender::Client(None)));
+        let accepted = accept(batch, &limits_of(self, stream, Sender::Client(None)));
         self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
     }
 
@@ -268,7 +270,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Nothing got an offset.
-    pub(crate) async fn queue_in_time(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
+    pub async fn queue_in_time(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
         let patience = batch.begun + ELECTION_PATIENCE;
         loop {
             match self.queue_now(batch).await {
@@ -295,7 +297,7 @@ impl Gateway {
         let queued = queued.await.map_err(|_| NotQueued::Refused(queue_full()))?;
         match queued {
             Ok(answer) => {
-                let (sent, handed) = (batch.sent(self), self.count_handed(&batch.publish, batch.is_callers));
+                let (sent, handed) = (batch.sent(self), count_handed(self, &batch.publish, batch.is_callers));
                 let CheckedBatch { deadline, held, .. } = batch;
                 Ok(QueuedBatch { answer: Some(answer), held, deadline, sent, handed })
             }
@@ -308,7 +310,7 @@ impl Gateway {
     ///
     /// # Errors
     /// DISK_FULL.
-    pub(crate) fn check_room(&self, shard: ShardId) -> Result<(), ApiError> {
+    pub fn check_room(&self, shard: ShardId) -> Result<(), ApiError> {
         if !self.region().is_out_of_room(shard) {
             return Ok(());
         }
@@ -344,7 +346,7 @@ impl Gateway {
     ///
     /// # Errors
     /// It got no offset, or it is not known in time whether it did.
-    pub(crate) async fn finish_publish(
+    pub async fn finish_publish(
         &self,
         mut begun: QueuedBatch,
     ) -> Result<v1::PublishedBatch, ApiError> {
@@ -356,7 +358,7 @@ impl Gateway {
     ///
     /// # Errors
     /// It got no offset.
-    pub(crate) async fn finish_acknowledged(
+    pub async fn finish_acknowledged(
         &self,
         begun: &QueuedBatch,
         result: Result<Ack, Reject>,
@@ -374,7 +376,7 @@ impl Gateway {
     ///
     /// # Errors
     /// It is not known in time.
-    pub(crate) async fn outcome(&self, begun: &mut QueuedBatch) -> Result<Result<Ack, Reject>, ApiError> {
+    pub async fn outcome(&self, begun: &mut QueuedBatch) -> Result<Result<Ack, Reject>, ApiError> {
         let stopped = || publish_error(PublishError::Stopped);
         let answer = begun.answer.as_mut().ok_or_else(stopped)?;
         let answer = tokio::time::timeout_at(begun.deadline, answer).await.map_err(|_| not_in_time())?;
@@ -439,7 +441,7 @@ impl Gateway {
 }
 
 /// A batch that is refused.
-pub(crate) fn batch_error(error: BatchError) -> ApiError {
+pub fn batch_error(error: BatchError) -> ApiError {
     let reason = match &error {
         BatchError::TooLarge { .. } | BatchError::Uncompressed { .. } | BatchError::TooManyEvents { .. } => {
             Reason::BatchTooLarge

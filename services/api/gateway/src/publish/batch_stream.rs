@@ -22,9 +22,10 @@ use crate::publish::batch::{
 };
 use crate::publish::pending_answers::{BatchReply, Deadlines, PendingAnswer};
 use crate::quotas::holding::HELD_AT_MOST;
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::request_messages::RequestStream;
-use crate::transport::response_stream::ResponseStream;
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::request_messages::RequestStream;
+use meridian_transport::response_stream::ResponseStream;
+use crate::quotas::counting::count_handed;
 
 /// Bytes of a stream's batches that wait for leaders. They are part of the node's budget for publishes, and a shard
 /// without a leader must not block everybody else's.
@@ -174,7 +175,7 @@ async fn queue_here(
     let place = tokio::time::timeout_at(deadline, leader.queue_place());
     match deadlines.beside(place).await {
         Ok(Ok(place)) => {
-            let handed = pending.gateway.count_handed(&publish, true);
+            let handed = count_handed(&pending.gateway, &publish, true);
             let debt = deadlines.wait(pending, deadline);
             place.publish(publish, Box::new(BatchReply::new(debt, sent, handed, held)));
         }

@@ -15,11 +15,11 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline;
-use crate::region::own_replicas::blocking;
+use meridian_reads::own_replicas::blocking;
 
 /// A frame of a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FramePlace {
+pub struct FramePlace {
     pub shard: ShardId,
     pub seq: Seq,
 }
@@ -46,7 +46,7 @@ impl Gateway {
     ///
     /// # Errors
     /// INVALID_ARGUMENT; DURABILITY_UNAVAILABLE: there are not so many. What is not offered is never ignored.
-    pub(crate) fn regions_wanted(
+    pub fn regions_wanted(
         &self,
         durability: Option<&v1::Durability>,
         row: &StreamRow,
@@ -72,21 +72,21 @@ impl Gateway {
     }
 
     /// Where a batch lies that was acknowledged.
-    pub(crate) fn frame_of(&self, ack: &Ack) -> FramePlace {
+    pub fn frame_of(&self, ack: &Ack) -> FramePlace {
         // A retry may find its original in a past incarnation's log, whose seqs are its own.
         let home = self.host().home_shard_id(ack.lane.stream, ack.lane.partition);
         FramePlace { shard: ShardId { origin: ack.lane.origin, ..home }, seq: ack.seq }
     }
 
     /// This region, and those that have reported a frame durable.
-    pub(crate) fn durable_in(&self, frame: FramePlace) -> Vec<String> {
+    pub fn durable_in(&self, frame: FramePlace) -> Vec<String> {
         let mut regions = self.board().that_have(frame.shard, frame.seq);
         regions.insert(0, self.me().region.to_string());
         regions
     }
 
     /// Waits until so many regions have a frame, this one included, or the deadline passes.
-    pub(crate) async fn until_in_regions(&self, frame: FramePlace, wanted: u32, deadline: Instant) {
+    pub async fn until_in_regions(&self, frame: FramePlace, wanted: u32, deadline: Instant) {
         if wanted > 1 {
             let (told, reached) = oneshot::channel();
             self.board().when_in(frame.shard, frame.seq, wanted as usize - 1, Box::new(Told(told)));
@@ -145,22 +145,22 @@ impl Gateway {
     }
 
     /// In which frame an event lies, as whoever holds the lane says.
-    pub(crate) async fn find_frame(
+    pub async fn find_frame(
         &self,
         lane: Lane,
         offset: Offset,
     ) -> Result<Option<(FramePlace, Hlc)>, ApiError> {
-        let Some(shard) = self.shard_of(lane) else { return Ok(None) };
+        let Some(shard) = self.reads().shard_of(lane) else { return Ok(None) };
         let here = |_| self.find_frame_here(lane, offset);
         let there = |node, _| async move {
-            Ok((self.peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
+            Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
         };
-        let found = self.gather_all([shard], here, there).await?;
+        let found = self.reads().gather_all([shard], here, there).await?;
         Ok(found.into_iter().flatten().next().map(|(seq, hlc)| (FramePlace { shard, seq }, hlc)))
     }
 
     /// The same in this node's replica.
-    pub(crate) async fn find_frame_here(
+    pub async fn find_frame_here(
         &self,
         lane: Lane,
         offset: Offset,

@@ -13,9 +13,11 @@ use crate::gateway::quota_table::limit::PUBLISHING;
 use crate::publish::batch::{Awaited, BatchMemory, Sender, batch_error, deadline};
 use crate::publish::idempotent::{Candidates, partition_of};
 use crate::quotas::holding::GRACE;
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::call_limits::{BATCH_OVERHEAD, PUBLISH_BATCHES};
-use crate::transport::request_messages::RequestMessage;
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::call_limits::{BATCH_OVERHEAD, PUBLISH_BATCHES};
+use meridian_transport::request_messages::RequestMessage;
+use crate::publish::idempotent::publish_once;
+use crate::publish::limits::limits_of;
 
 /// What an event takes in a batch besides key, value and headers, rounded up.
 const EVENT_OVERHEAD: usize = 32;
@@ -25,9 +27,9 @@ const HEADER_MEMORY: u64 = 192;
 /// Up to here the bound for each request covers it.
 pub(crate) const FREE_MEMORY: u64 = 256 * 1024;
 
-impl Gateway {
+
     /// A permit for the decoded events, besides that of the message.
-    async fn room_for_events(&self, counts: PublishCounts) -> Result<BytePermit, ApiError> {
+    async fn room_for_events(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
         let (events, headers) = (counts.events as u64, counts.headers as u64);
         let batches = events.saturating_sub(PUBLISH_BATCHES).min(PARTITIONS.into());
         let bytes = events * EVENT_MEMORY + headers * HEADER_MEMORY + batches * BATCH_OVERHEAD;
@@ -35,13 +37,13 @@ impl Gateway {
             return Ok(BytePermit::default());
         }
         // Holders of this permit wait for no other one, so there is no deadlock.
-        self.budgets().decoded.acquire_soon(bytes, "large publishes").await
+        gateway.budgets().decoded.acquire_soon(bytes, "large publishes").await
     }
 
     /// Publishes, and gives the response with its permit. `keyless` chooses the partition of events that name neither
     /// a partition nor a key.
     pub(crate) async fn publish_events(
-        &self,
+        gateway: &Gateway,
         arrived: RequestMessage,
         keyless: impl FnOnce() -> u32 + Send,
     ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
@@ -50,13 +52,13 @@ impl Gateway {
         // There are no more batches than events: the rest of the permit is returned.
         let batches = PUBLISH_BATCHES.min(counts.events as u64);
         held = held.split(bytes.len() as u64 + batches * BATCH_OVERHEAD);
-        let mut decoded = self.room_for_events(counts).await?;
+        let mut decoded = room_for_events(gateway, counts).await?;
         let request: v1::PublishRequest = decode(bytes)?;
-        let (_, mut stream) = self.stream_meant(request.stream.as_ref(), request.stream_id).await?;
-        let payer = self.payer(stream.tenant);
+        let (_, mut stream) = gateway.stream_meant(request.stream.as_ref(), request.stream_id).await?;
+        let payer = gateway.payer(stream.tenant);
         payer.check_booked()?;
-        self.check_quotas(&payer, PUBLISHING, GRACE)?;
-        let regions = self.regions_wanted(request.durability.as_ref(), &stream)?;
+        gateway.check_quotas(&payer, PUBLISHING, GRACE)?;
+        let regions = gateway.regions_wanted(request.durability.as_ref(), &stream)?;
         // Too many were refused before decoding.
         if request.events.is_empty() {
             return Err(ApiError::new(
@@ -66,11 +68,11 @@ impl Gateway {
         }
         let named = request.events.iter().filter_map(|event| event.partition).max();
         if named.is_some_and(|partition| partition >= stream.settings.partitions) {
-            (_, stream) = self.current_stream(request.stream.as_ref(), request.stream_id).await?;
+            (_, stream) = gateway.current_stream(request.stream.as_ref(), request.stream_id).await?;
         }
-        self.grown_streams().until_all_know(&stream, self.catalog(), self.region()).await;
+        gateway.grown_streams().until_all_know(&stream, gateway.catalog(), gateway.region()).await;
         let awaited = Awaited { regions, deadline: deadline(request.deadline_ms) };
-        let (now, limits) = (self.clock().now(), self.limits_of(&stream, Sender::Client(None)));
+        let (now, limits) = (gateway.clock().now(), limits_of(gateway, &stream, Sender::Client(None)));
         if let Some(producer) = request.producer.as_ref().map(producer_of).transpose()? {
             // Keyless events go by producer id, so that retries find their originals.
             let candidates = Candidates::new(&stream, &request.events, producer.id.0 as u32);
@@ -78,7 +80,7 @@ impl Gateway {
             let batch = encode(events, Some(producer), limits)?;
             let room = room_of(&batch, &mut held, &mut decoded);
             drop(held);
-            let published = self.publish_once(&stream, candidates, batch, awaited, room).await;
+            let published = publish_once(gateway, &stream, candidates, batch, awaited, room).await;
             let published = published.map(Ok)?;
             let results = (0..counts.events as u64).map(|place| event_result(&published, place)).collect();
             return Ok((v1::PublishResponse { results }, decoded.split(counts.events as u64 * EVENT_MEMORY)));
@@ -92,8 +94,8 @@ impl Gateway {
             let started = match encode(events, None, limits) {
                 Ok(batch) => {
                     let room = room_of(&batch, &mut held, &mut decoded);
-                    match self.check_publish(&stream, partition, batch, awaited, room, Sender::Client(None)) {
-                        Ok(checked) => self.queue_in_time(checked).await,
+                    match gateway.check_publish(&stream, partition, batch, awaited, room, Sender::Client(None)) {
+                        Ok(checked) => gateway.queue_in_time(checked).await,
                         Err(error) => Err(error),
                     }
                 }
@@ -107,7 +109,7 @@ impl Gateway {
         let only = begun.len() == 1;
         for (places, started) in begun {
             let published = match started {
-                Ok(started) => self.finish_publish(started).await,
+                Ok(started) => gateway.finish_publish(started).await,
                 Err(error) => Err(error),
             };
             if let (true, Err(error)) = (only, &published) {
@@ -120,7 +122,7 @@ impl Gateway {
         let answer = v1::PublishResponse { results: results.into_iter().flatten().collect() };
         Ok((answer, decoded.split(counts.events as u64 * EVENT_MEMORY)))
     }
-}
+
 
 /// Events by partition, each with its index in the request.
 fn split(

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
-use crate::region::lane_read::read_with_room;
+use meridian_reads::lane_read::read_with_room;
 
 /// The partition of an event. `keyless` chooses for events that name neither a partition nor a key.
 pub(crate) fn partition_of(event: &v1::Event, keyless: u32, partitions: u32) -> Partition {
@@ -63,13 +63,13 @@ impl Candidates {
     }
 }
 
-impl Gateway {
+
     /// Publishes the batch, unless one of the candidates has it already.
     ///
     /// # Errors
     /// It was stored nowhere, or that is not known in time.
     pub(crate) async fn publish_once(
-        &self,
+        gateway: &Gateway,
         row: &StreamRow,
         candidates: Candidates,
         batch: Bytes,
@@ -79,27 +79,27 @@ impl Gateway {
         let of = row.settings.partitions;
         if let Some(Candidate { partition, among }) = candidates.now
             && !candidates.before.is_empty()
-            && !self.grown_streams().may_bring_retries(row, Instant::now())
+            && !gateway.grown_streams().may_bring_retries(row, Instant::now())
         {
             let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on: false });
             let asked =
-                self.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
-            let mut begun = self.queue_in_time(asked).await?;
-            match self.outcome(&mut begun).await? {
+                gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
+            let mut begun = gateway.queue_in_time(asked).await?;
+            match gateway.outcome(&mut begun).await? {
                 // It may go on with what its producer sent when the key was elsewhere.
                 Err(Reject::ProducerExpired) => room = begun.give_back(),
-                result => return self.finish_acknowledged(&begun, result).await.map_err(just_grown),
+                result => return gateway.finish_acknowledged(&begun, result).await.map_err(just_grown),
             }
         }
         let mut goes_on = false;
         for Candidate { partition, among } in candidates.before {
-            if !self.region().looks_up(self.host().home_shard_id(row.id, partition)) {
+            if !gateway.region().looks_up(gateway.host().home_shard_id(row.id, partition)) {
                 continue;
             }
             let choice = Some(Choice { among, of, goes_on: false });
             let asked =
-                self.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
-            match self.look_up(asked).await? {
+                gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
+            match look_up(gateway, asked).await? {
                 Lookup::Here(published) => return Ok(published),
                 Lookup::Not { is_next, held } => {
                     goes_on |= is_next;
@@ -113,40 +113,40 @@ impl Gateway {
             ApiError::new(Reason::InvalidArgument, message)
         })?;
         let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on });
-        let checked = self.check_publish(row, partition, batch, awaited, room, Sender::Client(choice))?;
-        self.finish_publish(self.queue_in_time(checked).await?).await.map_err(just_grown)
+        let checked = gateway.check_publish(row, partition, batch, awaited, room, Sender::Client(choice))?;
+        gateway.finish_publish(gateway.queue_in_time(checked).await?).await.map_err(just_grown)
     }
 
     /// Looks for a batch in a partition that its keys belonged to. It is never stored there anew.
-    async fn look_up(&self, asked: CheckedBatch) -> Result<Lookup, ApiError> {
+    async fn look_up(gateway: &Gateway, asked: CheckedBatch) -> Result<Lookup, ApiError> {
         let batch = asked.publish.batch.clone();
-        let mut begun = self.queue_in_time(asked).await?;
-        match self.outcome(&mut begun).await? {
+        let mut begun = gateway.queue_in_time(asked).await?;
+        match gateway.outcome(&mut begun).await? {
             Err(Reject::PartitionsChanged { is_next, .. }) => {
                 Ok(Lookup::Not { is_next, held: begun.give_back() })
             }
-            Ok(ack) if ack.duplicate && !self.is_at(&ack, batch).await? => {
+            Ok(ack) if ack.duplicate && !is_at(gateway, &ack, batch).await? => {
                 Ok(Lookup::Not { is_next: false, held: begun.give_back() })
             }
-            result => self.finish_acknowledged(&begun, result).await.map(Lookup::Here),
+            result => gateway.finish_acknowledged(&begun, result).await.map(Lookup::Here),
         }
     }
 
     /// Whether the events at that offset are those of the batch. A client that numbers each partition's events from 0
     /// may mean others by the same sequence.
-    async fn is_at(&self, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
+    async fn is_at(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
         let (lane, at) = (ack.lane, ack.base_offset);
-        let Some(shard) = self.shard_of(lane) else { return Ok(true) };
-        let here = |_| read_with_room(&self.budgets().delivery, 1, || self.read_here(lane, at, 1));
+        let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
+        let here = |_| read_with_room(&gateway.budgets().delivery, 1, || gateway.reads().read_here(lane, at, 1));
         let there = async |node, _| {
-            let read = || self.peers().read_lane(node, lane, at, 1);
-            Ok((read_with_room(&self.budgets().delivery, 1, read).await?, BTreeSet::new()))
+            let read = || gateway.reads().peers().read_lane(node, lane, at, 1);
+            Ok((read_with_room(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
         };
-        let read = self.gather_all([shard], here, there).await?;
+        let read = gateway.reads().gather_all([shard], here, there).await?;
         let mut found = read.iter().flat_map(|(batches, ..)| batches);
         Ok(found.find(|found| found.base == at).is_none_or(|found| are_the_same(found.batch.clone(), batch)))
     }
-}
+
 
 /// What a client is told where a partition's leader has heard of more partitions than this node.
 fn just_grown(error: ApiError) -> ApiError {

@@ -3,11 +3,11 @@
 //! Flows in: requests of publishers. Flows out: batches for shards, and an answer for each. Must never answer that a batch is
 //! stored before its shard says so.
 
-pub(crate) mod batch;
+pub mod batch;
 pub(crate) mod batch_stream;
-pub(crate) mod durability;
+pub mod durability;
 pub(crate) mod events;
 pub(crate) mod idempotent;
-pub(crate) mod limits;
+pub mod limits;
 pub(crate) mod pending_answers;
 pub(crate) mod sent_batch;

@@ -9,10 +9,10 @@ use meridian_shard::Ack;
 use meridian_types::StreamId;
 use tokio::time::Instant;
 
-use crate::metrics::Metrics;
+use meridian_transport::metrics::Metrics;
 
 /// See the module.
-pub(crate) struct SentBatch {
+pub struct SentBatch {
     pub stream: StreamId,
     pub events: u32,
     pub bytes: usize,

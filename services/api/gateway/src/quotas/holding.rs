@@ -10,16 +10,16 @@ use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
 use crate::gateway::quota_table::account::{Payer, TurnIs};
 use crate::gateway::quota_table::limit::{Limit, PUBLISHING};
-use crate::transport::call_limits::Call;
+use meridian_transport::call_limits::Call;
 
 /// A call passes that would have to wait for no longer. Else streams, which are let go on the moment that they may, would leave it no chance.
 pub(crate) const GRACE: Duration = Duration::from_millis(250);
 /// A publisher that would have to wait longer is told so: clients take long silence for a node that is gone.
-pub(crate) const HELD_AT_MOST: Duration = Duration::from_secs(10);
+pub const HELD_AT_MOST: Duration = Duration::from_secs(10);
 
 impl Gateway {
     /// The quotas that hold for what the caller does in a tenant.
-    pub(crate) fn payer(&self, tenant: TenantId) -> Payer {
+    pub fn payer(&self, tenant: TenantId) -> Payer {
         if tenant == TenantId::SYSTEM || self.acts_for_itself() {
             return self.quota_table().payer(None, None);
         }
@@ -66,7 +66,7 @@ impl Gateway {
     ///
     /// # Errors
     /// QUOTA_EXCEEDED, at once. NOT_READY: the node stops.
-    pub(crate) async fn until_turn(
+    pub async fn until_turn(
         &self,
         tenant: TenantId,
         rates: &[Limit],

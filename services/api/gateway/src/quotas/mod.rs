@@ -3,7 +3,5 @@
 //! Flows in: the catalog's quotas, what clients publish and read, what the region's other nodes use, and the books. Flows out: waits and
 //! refusals, counts for the tally, metrics. Must never have a caller wait while it holds bytes of a budget that its neighbours need.
 
-mod counting;
-pub(crate) mod holding;
-mod keeping;
-mod standing;
+pub mod counting;
+pub mod holding;

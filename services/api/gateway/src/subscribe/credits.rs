@@ -4,7 +4,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::Status;
 use v1::subscribe_request::Request as In;
 
-use crate::transport::request_messages::RequestStream;
+use meridian_transport::request_messages::RequestStream;
 
 /// See the module.
 pub(crate) enum Credits {

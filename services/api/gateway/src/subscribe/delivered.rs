@@ -7,8 +7,8 @@ use bytes::Bytes;
 use meridian_batch::{Step, TakenStep, Traces};
 use meridian_types::{Clock, Hlc, Lane, Offset, Timestamp};
 
-use crate::metrics::Metrics;
-use crate::region::lane_read::LaneBatch;
+use meridian_transport::metrics::Metrics;
+use meridian_reads::lane_read::LaneBatch;
 
 /// Batches of one lane, read together.
 pub(crate) struct Delivered {

@@ -13,7 +13,7 @@ use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
 use crate::gateway::audience::Form;
-use crate::region::lane_read::LaneBatch;
+use meridian_reads::lane_read::LaneBatch;
 use crate::subscribe::newest_by_key::{NewestByKey, StoredAt};
 use crate::subscribe::time_filter::TimeFilter;
 

@@ -5,7 +5,7 @@ use meridian_batch::{Event, Header, Sequence, validate};
 use meridian_types::{Origin, Partition, ProducerEpoch, ProducerId, RegionId, StreamId, Timestamp};
 
 use super::*;
-use crate::transport::byte_budget::ByteBudget;
+use meridian_transport::byte_budget::ByteBudget;
 
 const LANE: Lane =
     Lane { stream: StreamId(u64::MAX), partition: Partition(7), origin: Origin::first(RegionId(3)) };

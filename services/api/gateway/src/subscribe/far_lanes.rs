@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset};
 use tokio::time::Instant;
 
-use crate::region::elsewhere::{Holding, Holdings};
+use meridian_reads::elsewhere::{Holding, Holdings};
 
 /// What other regions said is believed for so long.
 const KNOWN_FOR: Duration = Duration::from_secs(60);

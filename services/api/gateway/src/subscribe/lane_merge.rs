@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use meridian_types::{Hlc, Lane, Origin, Partition, RegionId, StreamId, Timestamp};
 
-use crate::region::lane_read::LaneBatch;
+use meridian_reads::lane_read::LaneBatch;
 
 /// How long after a growth a publisher may still use the old partition count: twice Kafka's default `metadata.max.age.ms`.
 const STALE_PUBLISHER_MS: u64 = 10 * 60 * 1000;

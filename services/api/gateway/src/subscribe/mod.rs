@@ -3,16 +3,17 @@
 //! Flows in: where a reader starts, and its credit. Flows out: batches or events in order, and cursors to go on from. Must never
 //! skip an offset, or move a cursor past what was sent.
 
+pub mod uneven_drops;
 pub(crate) mod awaited_repairs;
 pub(crate) mod credits;
 pub(crate) mod delivered;
 pub(crate) mod delivery_format;
 pub(crate) mod far_lanes;
 pub(crate) mod lane_merge;
-pub(crate) mod latest;
+pub mod latest;
 pub(crate) mod newest_by_key;
 pub(crate) mod packing;
 pub(crate) mod read_plan;
 pub(crate) mod rest;
-pub(crate) mod subscription;
+pub mod subscription;
 pub(crate) mod time_filter;

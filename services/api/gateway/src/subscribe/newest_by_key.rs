@@ -18,8 +18,8 @@ use meridian_types::{Hlc, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::subscribe_start::From;
 
-use crate::region::lane_read::{LaneBatch, damaged};
-use crate::transport::byte_budget::{ByteBudget, BytePermit};
+use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Memory for a key: 16 bytes of its hash and 24 of a place, in a tree whose nodes are two thirds full.
 const KEY_BYTES: u64 = 80;

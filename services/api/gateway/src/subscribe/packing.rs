@@ -8,7 +8,7 @@ use v1::subscribe_response::Response as Out;
 use crate::gateway::audience::{Audience, Copied, Form};
 use crate::subscribe::delivery_format::ANSWER_OVERHEAD;
 use crate::subscribe::time_filter::Selected;
-use crate::transport::byte_budget::BytePermit;
+use meridian_transport::byte_budget::BytePermit;
 
 /// Responses are sent together up to this size. One may be larger.
 const TOGETHER: usize = 64 * 1024;

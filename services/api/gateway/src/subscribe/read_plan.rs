@@ -11,8 +11,8 @@ use meridian_region::Holders;
 use meridian_storage::index::Fate;
 use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, shard_of};
 
-use crate::region::lane_read::LaneBatch;
-use crate::region::read_source::{ReadSource, choose};
+use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::read_source::{ReadSource, choose};
 
 /// The new part of a read.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ mod deliver;
 mod learn;
 mod merge;
 mod quota;
-mod stalls;
+pub mod stalls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,11 +31,11 @@ use crate::gateway::quota_table::account::Turn;
 use crate::gateway::quota_table::limit::Limit;
 use crate::gateway::subscriber_places::SubscriberPlace;
 use crate::quotas::holding::GRACE;
-use crate::region::elsewhere::Lacking;
-use crate::region::extents::Extent;
-use crate::region::lane_watch::{Grown, GrowthWatch};
-use crate::region::peers::{LaneUpdates, Upstream};
-use crate::region::read_source::ReadSource;
+use meridian_reads::elsewhere::Lacking;
+use meridian_reads::extents::Extent;
+use meridian_reads::lane_watch::{Grown, GrowthWatch};
+use meridian_reads::peers::{LaneUpdates, Upstream};
+use meridian_reads::read_source::ReadSource;
 use crate::subscribe::awaited_repairs::AwaitedRepairs;
 use crate::subscribe::credits::{Credits, unreadable};
 use crate::subscribe::delivered::Delivered;
@@ -45,10 +45,12 @@ use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::packing::{Answers, Packing};
 use crate::subscribe::read_plan::{Moved, ReadPlan};
 use crate::subscribe::rest::rest;
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::exchange::Reset;
-use crate::transport::request_messages::RequestStream;
-use crate::transport::response_stream::{ResponseStream, StreamEnd, response_stream};
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::exchange::Reset;
+use meridian_transport::request_messages::RequestStream;
+use meridian_transport::response_stream::{ResponseStream, StreamEnd, response_stream};
+use crate::quotas::counting::count_read;
+use crate::subscribe::uneven_drops::unevenly_dropped;
 
 /// How often the catalog is checked for new partitions and deletion.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -90,7 +92,7 @@ pub(crate) type Opened = (ReceiverStream<Answers>, StreamEnd);
 
 /// The order that a subscription keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub enum Order {
     /// That of each key's events from one region, also across lanes.
     ByKey,
     /// The same for other regions' events alone, without waiting for open transactions: for readers that merge what this region holds.
@@ -122,7 +124,7 @@ pub(crate) async fn open(
 }
 
 /// Opens a subscription for a reader that says nothing more.
-pub(crate) async fn open_at_once(
+pub async fn open_at_once(
     gateway: Gateway,
     start: v1::SubscribeStart,
     order: Order,
@@ -185,7 +187,7 @@ async fn begin(
     subscription.plan.read_only(start.only_partitions.iter().copied().map(Partition));
     subscription.begin(&stream, start.from).await?;
     subscription.follow_lanes(&stream);
-    subscription.gateway.count_read((stream.tenant, stream.id), 0, 1);
+    count_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     // One message waits for the connection while the next is read. A longer queue would only take memory.
     let patience = subscription.gateway.config().slow_reader;
     let (out, queued, end) = response_stream::<Answers>(1, reset, patience);
@@ -298,7 +300,7 @@ impl Subscription {
                 let upstream = self
                     .upstreams
                     .entry(node)
-                    .or_insert_with(|| gateway.peers().watch(node, stream, woken.clone()));
+                    .or_insert_with(|| gateway.reads().peers().watch(node, stream, woken.clone()));
                 upstream.add(shard);
             }
             ReadSource::Nowhere => {
@@ -423,11 +425,11 @@ impl Subscription {
         if self.gateway.check_ready().is_err() {
             return;
         }
-        let shards = self.gateway.shards_of_stream(row);
-        let mut extents = self.gateway.extents(self.stream, shards, None).await.unwrap_or_default();
+        let shards = self.gateway.reads().shards_of_stream(row);
+        let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
         if self.keys.is_some() {
             // These lanes are read from offset 0, so the reader gets a gap. So are all, if that cannot be decided.
-            let uneven = Box::pin(self.gateway.unevenly_dropped(row, &extents)).await;
+            let uneven = Box::pin(unevenly_dropped(&self.gateway, row, &extents)).await;
             extents.retain(|extent| uneven.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
         let lacking = self.lacking(None).await;
@@ -442,9 +444,9 @@ impl Subscription {
     async fn begin_at(&mut self, row: &StreamRow, time: Option<Timestamp>) -> Result<(), ApiError> {
         // Without its region a node may know neither.
         self.gateway.check_ready()?;
-        let shards = self.gateway.shards_of_stream(row);
+        let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
-        let extents = self.gateway.extents(self.stream, shards, time).await?;
+        let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
         let lacking = if time.is_some() { self.lacking(time).await } else { Lacking::default() };
         for Extent { lane, start, at, .. } in extents {
             // Else this region has events from before that time.
@@ -460,7 +462,7 @@ impl Subscription {
     async fn lacking(&self, time: Option<Timestamp>) -> Lacking {
         match &self.keys {
             Some(_) => Lacking::default(),
-            None => self.gateway.lacking_since(self.stream, time).await,
+            None => self.gateway.reads().lacking_since(self.stream, time).await,
         }
     }
 

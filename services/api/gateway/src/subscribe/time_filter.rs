@@ -3,7 +3,7 @@
 use meridian_batch::BatchView;
 use meridian_types::{Offset, Timestamp};
 
-use crate::region::lane_read::LaneBatch;
+use meridian_reads::lane_read::LaneBatch;
 
 /// Only events of this time or later are wanted; none: all are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::v1;
 
-use crate::coordination::coordinator::{Cell, Coordinator};
-use crate::gateway::Gateway;
+use crate::runtime::coordinator::{Cell, Coordinator};
+use crate::manager::GroupManager;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes that were under way during a growth are stored within this time.
@@ -21,12 +21,12 @@ const IN_FLIGHT_MS: u64 = 2000;
 type Ends = BTreeMap<Lane, Offset>;
 
 /// Runs while a group with several members has a growth to pass.
-pub(super) async fn watch(gateway: Gateway, coordinator: Arc<Coordinator>, cell: Arc<Cell>, id: GroupId) {
+pub(super) async fn watch(manager: GroupManager, coordinator: Arc<Coordinator>, cell: Arc<Cell>, id: GroupId) {
     let mut awaited = Ends::new();
     while !coordinator.is_over()
         && let Some((growth, term, committed)) = next_check(&cell)
     {
-        if Box::pin(has_passed(&gateway, growth, &committed, &mut awaited)).await != Some(true) {
+        if Box::pin(has_passed(&manager, growth, &committed, &mut awaited)).await != Some(true) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
@@ -35,7 +35,7 @@ pub(super) async fn watch(gateway: Gateway, coordinator: Arc<Coordinator>, cell:
         let partitions = state.partitions;
         if let Some(group) = state.group.as_mut().filter(|group| group.term == term) {
             group.colocation.pass(growth);
-            group.resume(partitions, gateway.now());
+            group.resume(partitions, manager.now());
             coordinator.keep_group(&id, &mut state, &cell);
         }
     }
@@ -55,15 +55,15 @@ fn next_check(cell: &Cell) -> Option<(Growth, u64, Cursor)> {
 /// Reachable regions are waited for until their events are mirrored, unreachable ones are not. `awaited` keeps the ends that their lanes had
 /// after the growth, so that a busy lane is not chased for ever.
 async fn has_passed(
-    gateway: &Gateway,
+    manager: &GroupManager,
     growth: Growth,
     committed: &Cursor,
     awaited: &mut Ends,
 ) -> Option<bool> {
-    let row = gateway.row_to_read(committed.stream, false)?;
-    let (now, home) = (gateway.clock().now(), gateway.host().home());
-    let at_origins = ends_at_origins(gateway, &row).await;
-    let extents = gateway.extents(row.id, gateway.shards_of_stream(&row), None).await.ok()?;
+    let row = manager.gateway().row_to_read(committed.stream, false)?;
+    let (now, home) = (manager.clock().now(), manager.host().home());
+    let at_origins = ends_at_origins(manager, &row).await;
+    let extents = manager.reads().extents(row.id, manager.reads().shards_of_stream(&row), None).await.ok()?;
     // A region that was cut off learns of a growth late, so each origin has its own time of growth.
     let origins: BTreeSet<Origin> = extents.iter().map(|extent| extent.lane.origin).chain([home]).collect();
     for origin in origins {
@@ -78,12 +78,12 @@ async fn has_passed(
                 let is_stalled = extent.stable < extent.end
                     && origin.region != home.region
                     && !at_origins.contains_key(&lane)
-                    && gateway.past_hidden(extent, next.max(extent.start)).await >= extent.stable;
+                    && manager.past_hidden(extent, next.max(extent.start)).await >= extent.stable;
                 cursor.set(origin, partition, if is_stalled { extent.end } else { next });
             }
         }
         // The added partitions are measured from their first events, so their lag shows since when they exist.
-        let (lags, _) = gateway.group_lag(&row, &cursor).await.ok()?;
+        let (lags, _) = manager.group_lag(&row, &cursor).await.ok()?;
         if !is_past(growth, &lags, now) {
             return Some(false);
         }
@@ -93,11 +93,11 @@ async fn has_passed(
 }
 
 /// The ends of other regions' lanes in those regions, if they are reachable.
-async fn ends_at_origins(gateway: &Gateway, row: &StreamRow) -> Ends {
-    let held = gateway.held_elsewhere(row.id, &gateway.shards_of_stream(row), None).await;
-    let catalog = gateway.catalog().state();
+async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> Ends {
+    let held = manager.reads().held_elsewhere(row.id, &manager.reads().shards_of_stream(row), None).await;
+    let catalog = manager.catalog().state();
     let ends =
-        held.into_iter().filter(|(lane, _)| gateway.is_written(*lane)).filter_map(|(lane, holdings)| {
+        held.into_iter().filter(|(lane, _)| manager.reads().is_written(*lane)).filter_map(|(lane, holdings)| {
             let origin = &catalog.region(lane.origin.region)?.name;
             let at_origin = holdings.iter().filter(|holding| holding.region == *origin);
             Some((lane, at_origin.map(|holding| holding.end).max()?))

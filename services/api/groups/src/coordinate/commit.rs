@@ -7,7 +7,7 @@ use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::Asked;
-use crate::groups::refusals::{RETRY_AFTER, invalid, not_kept};
+use crate::refusals::{RETRY_AFTER, invalid, not_kept};
 
 /// All notes of a group: whoever looks at it gets them in one message.
 const NOTES_BYTES: usize = 1 << 20;
@@ -38,7 +38,7 @@ impl Asked<'_> {
             check_room(group, &notes)?;
             let commit =
                 Commit { holds: &holds, cursor: &cursor, notes: &notes, may_go_back: request.may_go_back };
-            let now = self.gateway.clock().now();
+            let now = self.manager.clock().now();
             let (lost, changed) = group.commit(&request.member, commit, self.partitions, now);
             let rows: Vec<_> =
                 changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
@@ -72,7 +72,7 @@ impl Asked<'_> {
                 notes.clear();
             }
             let commit = Commit { holds: &[], cursor: &cursor, notes: &notes, may_go_back: true };
-            let changed = group.move_to(commit, |_| true, self.gateway.clock().now());
+            let changed = group.move_to(commit, |_| true, self.manager.clock().now());
             let rows =
                 changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
             if !existed {
@@ -86,7 +86,7 @@ impl Asked<'_> {
 
     /// Each position takes room for good, so there are none but of regions that there are.
     fn check_writers(&self, cursor: &Cursor) -> Result<(), ApiError> {
-        let state = self.gateway.catalog().state();
+        let state = self.manager.catalog().state();
         let writers: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
         let is_known = |writer: &Origin| {
             state.region(writer.region).is_some_and(|region| region.origins().any(|origin| origin == *writer))

@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use v1::ask_group_request::Ask;
 
 use super::Asked;
-use crate::coordination::coordinator::{Standing, Work};
+use crate::runtime::coordinator::{Standing, Work};
 
 /// Number of earlier streams of the same name that are searched.
 const PREDECESSORS: usize = 4;
@@ -63,13 +63,13 @@ impl Asked<'_> {
     /// The row of this group on the most recently deleted stream of the same name that had one.
     async fn predecessor(&self) -> Result<Option<v1::StoredGroup>, ApiError> {
         let streams: Vec<StreamId> = {
-            let catalog = self.gateway.catalog().state();
+            let catalog = self.manager.catalog().state();
             let Some(row) = catalog.stream(self.id.stream) else { return Ok(None) };
             catalog.deleted_namesakes(row).take(PREDECESSORS).collect()
         };
         for stream in streams {
             let id = GroupId { stream, ..self.id.clone() };
-            if let Some(found) = self.gateway.find_group(&id).await? {
+            if let Some(found) = self.manager.find_group(&id).await? {
                 return Ok(Some(found.stored));
             }
         }

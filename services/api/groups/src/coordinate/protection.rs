@@ -30,7 +30,7 @@ impl Asked<'_> {
     /// Refuses the deletion of a protected group.
     pub(super) fn check_unprotected(&self, group: Option<&Group>) -> Result<(), ApiError> {
         let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
-        let (catalog, home) = (self.gateway.catalog().state(), self.gateway.host().home().region);
+        let (catalog, home) = (self.manager.catalog().state(), self.manager.host().home().region);
         let message = how_to_unprotect(&catalog, &self.id, group.queue.is_some(), home);
         Err(ApiError::new(Reason::CatalogRefused, message).with("group", &self.id.name))
     }

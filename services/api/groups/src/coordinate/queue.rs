@@ -9,7 +9,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::super::queue::desk::lease_lost;
 use super::super::refusals::{RETRY_AFTER, invalid};
 use super::{Asked, GLOBAL_WAIT};
-use crate::coordination::coordinator::Standing;
+use crate::runtime::coordinator::Standing;
+use crate::queue::exposure::exposes_dead_letters;
 
 /// A worker that waits for events polls the queue every second, so after this long it is gone.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,9 +65,9 @@ impl Asked<'_> {
     fn check_default_dead_letters(&self) -> Result<(), ApiError> {
         let settings =
             complete(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
-        let catalog = self.gateway.catalog().state();
+        let catalog = self.manager.catalog().state();
         let row = catalog.stream(self.id.stream);
-        if !row.is_some_and(|row| self.gateway.exposes_dead_letters(row, &settings.dead_letters)) {
+        if !row.is_some_and(|row| exposes_dead_letters(self.manager, row, &settings.dead_letters)) {
             return Ok(());
         }
         let (stream, queue, dead_letters) = (&self.stream, &self.id.name, settings.dead_letters);
@@ -82,7 +83,7 @@ impl Asked<'_> {
     pub(super) async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         let standing = self.state()?.standing;
         let Standing::There(region, _) = standing else { return self.desk()?.settle(request).await };
-        if self.gateway.group_seen_in(region, &self.id).await.is_none() {
+        if self.manager.group_seen_in(region, &self.id).await.is_none() {
             // The leases stay valid if this region takes over.
             let message = format!(
                 "queue {} is active in region {}, which is unreachable: try again",

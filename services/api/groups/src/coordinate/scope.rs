@@ -48,8 +48,8 @@ impl Asked<'_> {
     }
 
     async fn make_global(&self) -> Result<(), ApiError> {
-        let words = self.gateway.ask_regions(&self.id, false).await;
-        let mirrored = self.gateway.namesakes(&self.id).await?;
+        let words = self.manager.ask_regions(&self.id, false).await;
+        let mirrored = self.manager.namesakes(&self.id).await?;
         // An unreachable region is judged by the last row that it replicated to this one.
         let has_group = |region: &RegionId| mirrored.get(region).is_some_and(|found| !found.stored.deleted);
         let unreachable = words.iter().filter(|(_, word)| word.is_err()).map(|(region, _)| *region);
@@ -65,7 +65,7 @@ impl Asked<'_> {
             group.make_global(highest_term(&mirrored, &words));
             self.coordinator.keep_group(&self.id, &mut state, &self.cell);
         }
-        hear_regions((self.gateway, &self.coordinator), (&self.id, &self.cell), &words);
+        hear_regions((self.manager, &self.coordinator), (&self.id, &self.cell), &words);
         Ok(())
     }
 }

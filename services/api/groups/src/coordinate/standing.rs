@@ -15,8 +15,8 @@ use super::super::ask::{Silent, Word, Words};
 use super::super::find::highest_term;
 use super::super::refusals::not_leader;
 use super::{Asked, GLOBAL_WAIT};
-use crate::coordination::coordinator::{Cell, Coordinator, Standing, State};
-use crate::gateway::Gateway;
+use crate::runtime::coordinator::{Cell, Coordinator, Standing, State};
+use crate::manager::GroupManager;
 
 /// Where nobody works for a global group, another region goes on after so long. Whoever works knows earlier that it is not heard: it asks each
 /// second, and waits a second for the answer.
@@ -41,12 +41,12 @@ impl Asked<'_> {
             }
             state.standing
         };
-        let found = self.gateway.find_group(&self.id).await?;
+        let found = self.manager.find_group(&self.id).await?;
         let is_gone = found.as_ref().is_none_or(|found| found.stored.deleted);
         if is_gone && let Standing::There(region, _) = standing {
             // Where no log has it, what that region wrote is still on its way, or forgotten: the group was deleted.
             let word =
-                if found.is_none() { self.gateway.group_seen_in(region, &self.id).await } else { None };
+                if found.is_none() { self.manager.group_seen_in(region, &self.id).await } else { None };
             if word.is_none_or(|word| !word.is_active) {
                 let mut state = self.state()?;
                 state.term = state.term.max(found.map_or(0, |found| found.term()));
@@ -55,7 +55,7 @@ impl Asked<'_> {
             return Ok(());
         }
         let Some(found) = found else { return Ok(()) };
-        let (home, region) = (self.gateway.host().home().region, found.shard.origin.region);
+        let (home, region) = (self.manager.host().home().region, found.shard.origin.region);
         match standing {
             Standing::Here if region != home => {
                 let mut state = self.state()?;
@@ -80,7 +80,7 @@ impl Asked<'_> {
                 if only_looks || region != before {
                     return Ok(());
                 }
-                let word = self.gateway.group_seen_in(region, &self.id).await;
+                let word = self.manager.group_seen_in(region, &self.id).await;
                 if let Some(used) = word.filter(|word| word.is_active).and_then(|word| last_used(&word.group))
                 {
                     self.state()?.standing = Standing::There(region, used);
@@ -88,11 +88,11 @@ impl Asked<'_> {
                 if !may_take_over(&*self.state()?) {
                     return Ok(());
                 }
-                let positions = self.gateway.rows_behind(self.id.positions_key(), found.shard).await?;
+                let positions = self.manager.rows_behind(self.id.positions_key(), found.shard).await?;
                 let mut group =
                     Group::of_rows(&found.stored, &positions, Instant::now()).ok_or_else(not_leader)?;
                 let mut work = Box::pin(self.load_queue(&group, found.shard)).await?;
-                let (now, last) = (self.gateway.now(), |partition| self.last_stored(partition));
+                let (now, last) = (self.manager.now(), |partition| self.last_stored(partition));
                 self.follow_growth(&mut group);
                 group.take_over(region, self.partitions, Moment { now, last: &last });
                 if let Some(work) = &mut work {
@@ -136,12 +136,12 @@ impl Asked<'_> {
             }
             state.asked = Instant::now();
         }
-        let (gateway, coordinator, cell) =
-            (self.gateway.clone(), self.coordinator.clone(), self.cell.clone());
+        let (manager, coordinator, cell) =
+            (self.manager.clone(), self.coordinator.clone(), self.cell.clone());
         let id = self.id.clone();
         tokio::spawn(async move {
-            let words = gateway.ask_regions(&id, true).await;
-            hear_regions((&gateway, &coordinator), (&id, &cell), &words);
+            let words = manager.ask_regions(&id, true).await;
+            hear_regions((&manager, &coordinator), (&id, &cell), &words);
         });
         Ok(())
     }
@@ -163,9 +163,9 @@ impl Asked<'_> {
         if !is_first {
             return Ok(());
         }
-        let words = self.gateway.ask_regions(&self.id, false).await;
-        hear_regions((self.gateway, &self.coordinator), (&self.id, &self.cell), &words);
-        let namesakes = self.gateway.namesakes(&self.id).await?;
+        let words = self.manager.ask_regions(&self.id, false).await;
+        hear_regions((self.manager, &self.coordinator), (&self.id, &self.cell), &words);
+        let namesakes = self.manager.namesakes(&self.id).await?;
         let mut state = self.state()?;
         state.asked = Instant::now();
         if state.group.is_some() {
@@ -191,7 +191,7 @@ impl Asked<'_> {
     }
 
     pub(super) fn region_name(&self, region: RegionId) -> String {
-        let catalog = self.gateway.catalog().state();
+        let catalog = self.manager.catalog().state();
         catalog.region(region).map_or_else(|| region.to_string(), |row| row.name.to_string())
     }
 }
@@ -207,13 +207,13 @@ pub(super) fn regional_elsewhere(region: &str, name: &str) -> ApiError {
 
 /// Has the group, if it is here, know what the others say of it.
 pub(super) fn hear_regions(
-    (gateway, coordinator): (&Gateway, &Coordinator),
+    (manager, coordinator): (&GroupManager, &Coordinator),
     (id, cell): (&GroupId, &Cell),
     words: &Words,
 ) {
     let Some(mut state) = cell.lock() else { return };
-    let said = says(words, &gateway.me().region.to_string());
-    let (now, last) = (gateway.now(), |partition| coordinator.last_stored.of(id.stream, partition));
+    let said = says(words, &manager.me().region.to_string());
+    let (now, last) = (manager.now(), |partition| coordinator.last_stored.of(id.stream, partition));
     if let Some(group) = &mut state.group
         && group.is_global
         && group.hear_regions(&said, Moment { now, last: &last })

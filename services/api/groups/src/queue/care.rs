@@ -43,10 +43,10 @@ impl Desk {
 impl Desk {
     /// Until the node stops: its disk is to be free then.
     fn while_it_runs(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let gateway = self.gateway.clone();
+        let manager = self.manager.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = gateway.until_draining() => {}
+                () = manager.until_draining() => {}
                 () = work => {}
             }
         });
@@ -57,7 +57,7 @@ async fn attend(desk: Desk) {
     let mut failures = 0_u32;
     loop {
         // Of a stream that was deleted nothing can be read: what is under way waits in case that is taken back.
-        let is_there = desk.gateway.catalog().state().stream(desk.id.stream).is_some();
+        let is_there = desk.manager.catalog().state().stream(desk.id.stream).is_some();
         let looked = desk.change(|work, now| {
             let any = work.queue.pass(now);
             work.is_attended = is_there && !work.queue.is_idle();

@@ -21,8 +21,9 @@ use tokio::time::Instant;
 use super::desk::Desk;
 use super::events_at::Contents;
 use super::letter_batch::{Draft, FULL_BYTES, event_of, is_complete};
-use crate::publish::batch::{Awaited, Sender, batch_error};
-use crate::region::lane_read::{LaneBatch, damaged};
+use meridian_gateway::publish::batch::{Awaited, Sender, batch_error};
+use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_gateway::publish::limits::limits_of;
 
 /// Dead letters of a batch.
 const AT_ONCE: usize = 100;
@@ -60,7 +61,7 @@ impl Call {
 impl Desk {
     /// Whether every node can hand out an event from its dead letter. Release 0.2.0 would report such a job as done.
     async fn enable_redrive_from_letters(&self) -> Result<bool, ApiError> {
-        match Box::pin(self.gateway.raise_feature_level(REDRIVE_FROM_LETTERS)).await {
+        match Box::pin(self.manager.gateway().raise_feature_level(REDRIVE_FROM_LETTERS)).await {
             Err(error) if error.reason == Reason::CatalogRefused => Ok(false),
             raised => raised.map(|()| true),
         }
@@ -75,7 +76,7 @@ impl Desk {
         let Some((mut letters, before)) = dying else { return Ok(()) };
         let row = match &before {
             None => self.dead_stream(&name).await?,
-            Some(batch) => match self.gateway.catalog().state().stream(batch.stream).cloned() {
+            Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
                 Some(row) => row,
                 None => return self.change(|work, _| work.queue.bury(None)).map(drop),
             },
@@ -97,13 +98,13 @@ impl Desk {
             (Some(batch), _) => (batch.producer, batch.sequence),
             // Each lane remembers its producers for good: one is enough.
             (None, Some(last)) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
-            (None, None) => (self.gateway.producers().next()?, Sequence::ZERO),
+            (None, None) => (self.manager.gateway().producers().next()?, Sequence::ZERO),
         };
         let by = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
         let stream = self.own_stream().map(|row| row.name.to_string()).unwrap_or_default();
         let events = found.into_iter().map(|(place, content)| (place, event_of(content))).collect();
         let draft = Draft { stream: &stream, queue: &self.id.name, producer: by, letters: &letters, events };
-        let limits = self.gateway.limits_of(&row, Sender::Client(None));
+        let limits = limits_of(self.manager.gateway(), &row, Sender::Client(None));
         let encoded = if before.is_none() { draft.encode(limits) } else { draft.encode_again(limits) };
         let (encoded, count) = encoded.map_err(batch_error)?;
         // Its events are not held while the batch is stored.
@@ -117,9 +118,9 @@ impl Desk {
         // Also of a batch that is tried again: the log may have been late the first time.
         self.until_kept(ticket).await?;
         let awaited = Awaited { regions: 1, deadline: Instant::now() + STORED_WITHIN };
-        let gateway = &self.gateway;
-        let checked = gateway.check_batch(&row, Partition(0), encoded, awaited)?;
-        match gateway.finish_publish(gateway.queue_in_time(checked).await?).await {
+        let manager = &self.manager;
+        let checked = manager.gateway().check_batch(&row, Partition(0), encoded, awaited)?;
+        match manager.gateway().finish_publish(manager.gateway().queue_in_time(checked).await?).await {
             Ok(published) => {
                 let end = end_of(&published)?;
                 self.change(|work, _| work.queue.buried(&batch, end)).map(drop)
@@ -139,12 +140,12 @@ impl Desk {
 
     /// The queue's stream, unless it was deleted.
     pub(super) fn own_stream(&self) -> Option<Arc<StreamRow>> {
-        self.gateway.catalog().state().stream(self.id.stream).cloned()
+        self.manager.catalog().state().stream(self.id.stream).cloned()
     }
 
     /// The stream for dead letters, if it is there.
     async fn known_dead_stream(&self, name: &StreamName) -> Result<Option<Arc<StreamRow>>, ApiError> {
-        let catalog = self.gateway.catalog();
+        let catalog = self.manager.catalog();
         let find = || {
             let state = catalog.state();
             let tenant = self.id.tenant;
@@ -167,7 +168,7 @@ impl Desk {
             return Ok(row);
         }
         let largest =
-            self.own_stream().map(|row| self.gateway.limits_of(&row, Sender::Client(None)).event_bytes);
+            self.own_stream().map(|row| limits_of(self.manager.gateway(), &row, Sender::Client(None)).event_bytes);
         let label = largest
             .filter(|bytes| *bytes > EVENT_BYTES)
             .map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.to_string()));
@@ -179,8 +180,8 @@ impl Desk {
         };
         let change = Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings });
         // The queue outlives the call that loaded it, so that call's deadline does not apply.
-        let gateway = self.gateway.clone().with_deadline(None);
-        match gateway.commit_change(change).await? {
+        let manager = self.manager.with_gateway(self.manager.gateway().clone().with_deadline(None));
+        match manager.gateway().commit_change(change).await? {
             Outcome::StreamCreated { stream, .. } => Ok(stream),
             other => {
                 let message = format!("unexpected response from the catalog: {other:?}");
@@ -194,7 +195,7 @@ impl Desk {
         let ((name, graves), _) =
             self.change(|work, _| (work.queue.settings.dead_letters.clone(), work.queue.graves()))?;
         let next = self.known_dead_stream(&stream_name(&name)?).await?;
-        let state = self.gateway.catalog().state();
+        let state = self.manager.catalog().state();
         let is_next = |id: &StreamId| next.as_ref().is_some_and(|next| next.id == *id);
         let before = graves.iter().filter(|id| !is_next(id)).filter_map(|id| state.stream(*id).cloned());
         Ok(before.chain(next.clone()).collect())
@@ -202,7 +203,7 @@ impl Desk {
 
     /// The lanes that may have the queue's dead letters: this region's, and those of regions in which a global queue was active before.
     fn dead_lanes(&self, grave: &Grave) -> BTreeSet<Lane> {
-        let (state, home) = (self.gateway.catalog().state(), self.gateway.host().home());
+        let (state, home) = (self.manager.catalog().state(), self.manager.host().home());
         let origins = state.region(home.region).into_iter().flat_map(|region| region.origins());
         let own = origins.map(|origin| Lane { stream: grave.driven.stream, partition: Partition(0), origin });
         own.chain(grave.end.lanes().map(|(lane, _)| lane)).collect()
@@ -214,11 +215,11 @@ impl Desk {
 
     /// The next events of a lane of dead letters, each with the offset behind it. Empty: those were all.
     async fn read_letters(&self, lane: Lane, from: Offset) -> Result<Vec<(Offset, Option<Found>)>, ApiError> {
-        let (batches, end, _room) = self.gateway.read_batches(lane, from).await?;
+        let (batches, end, _room) = self.manager.read_batches(lane, from).await?;
         if from >= end {
             return Ok(Vec::new());
         }
-        let _opened = self.gateway.budgets().opened.acquire(BATCH_BYTES as u64).await;
+        let _opened = self.manager.gateway().budgets().opened.acquire(BATCH_BYTES as u64).await;
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created);
         let grave = self.grave(lane.stream)?;
         let is_own = move |letter: &Letter, offset: Offset, stored: Timestamp| {
@@ -229,7 +230,7 @@ impl Desk {
                 && !grave.is_obsolete(Place { lane, offset }, letter.place)
         };
         let read = tokio::task::spawn_blocking(move || letters_in(lane, from, batches, is_own)).await;
-        read.map_err(|_| self.gateway.not_ready())?
+        read.map_err(|_| self.manager.not_ready())?
     }
 
     /// Visits the valid dead letters in a stream that were not redriven, each with its position there.
@@ -272,7 +273,7 @@ impl Desk {
     pub async fn recount_letters(&self) {
         let Ok((streams, _)) = self.change(|work, _| work.queue.graves()) else { return };
         for stream in streams {
-            let is_there = self.gateway.catalog().state().stream(stream).is_some();
+            let is_there = self.manager.catalog().state().stream(stream).is_some();
             let Some(grave) = self.grave(stream).ok().filter(|grave| is_there && grave.needs_recount) else {
                 continue;
             };
@@ -293,11 +294,11 @@ impl Desk {
         let call = Call {
             id: id.unwrap_or_else(|| Bytes::copy_from_slice(&rand::random::<[u8; 16]>())),
             most: if request.max_events == 0 { u32::MAX } else { request.max_events },
-            begins: self.gateway.first_retained(&Cursor::start(self.id.stream)).await?,
+            begins: self.manager.first_retained(&Cursor::start(self.id.stream)).await?,
             patient_until: Instant::now() + KNOWN_WITHIN,
         };
         let graves = self.graves().await?;
-        let is_deleted = |stream| self.gateway.catalog().state().is_deleted(stream);
+        let is_deleted = |stream| self.manager.catalog().state().is_deleted(stream);
         self.change(|work, _| work.queue.forget_graves(is_deleted))?;
         let mut lanes: Vec<Lane> = Vec::new();
         for row in &graves {
@@ -351,8 +352,8 @@ impl Desk {
 
     /// Updates the counts of lost events and of dead letters: their streams may have dropped some. Where nobody tells that now, it is as it was.
     pub async fn count_letters(&self) {
-        self.gateway.refresh_retention(&self.cell).await;
-        Box::pin(self.gateway.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
+        self.manager.refresh_retention(&self.cell).await;
+        Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
         self.recount_letters().await;
         let Ok((graves, _)) = self.change(|work, _| work.queue.graves()) else { return };
         for stream in graves {
@@ -367,7 +368,7 @@ impl Desk {
 
     /// Where the lanes of a stream begin that the region has.
     async fn begins(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
-        let extents = self.gateway.queue_extents(stream).await?;
+        let extents = self.manager.queue_extents(stream).await?;
         Ok(extents.iter().map(|extent| (extent.lane, extent.start)).collect())
     }
 }

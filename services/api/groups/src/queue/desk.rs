@@ -15,18 +15,19 @@ use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as Said;
 
 use super::super::refusals::{invalid, not_found, not_kept, not_leader};
-use crate::coordination::coordinator::{Cell, Coordinator, Work};
-use crate::coordination::keeper::Ticket;
-use crate::gateway::Gateway;
+use crate::runtime::coordinator::{Cell, Coordinator, Work};
+use crate::runtime::keeper::Ticket;
+use crate::manager::GroupManager;
+use crate::queue::transactions::kept_by_transaction;
 
 /// hash of the queue's name u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ number of the lease u64, all big-endian.
 const LEASE_BYTES: usize = 36;
 
 /// See the module.
 #[derive(Clone)]
-pub(crate) struct Desk {
+pub struct Desk {
     /// The node's own: what may be done was looked at where the call came in.
-    pub gateway: Gateway,
+    pub manager: GroupManager,
     pub coordinator: Arc<Coordinator>,
     pub cell: Arc<Cell>,
     pub id: GroupId,
@@ -42,7 +43,7 @@ impl Desk {
     /// NOT_LEADER; GROUP_NOT_FOUND: it was deleted, or begins anew.
     pub fn change<T>(&self, change: impl FnOnce(&mut Work, Now) -> T) -> Result<(T, Ticket), ApiError> {
         let mut guard = self.cell.lock().ok_or_else(not_leader)?;
-        let (state, now) = (&mut *guard, self.gateway.now());
+        let (state, now) = (&mut *guard, self.manager.now());
         let work = state.work.as_mut().filter(|work| work.queue.term == self.term);
         let told = change(work.ok_or_else(|| not_found(&self.id))?, now);
         self.coordinator.keep_work(&self.id, state);
@@ -55,7 +56,7 @@ impl Desk {
 
     /// What workers say of their events: all of it in one frame.
     pub async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
-        let state = self.gateway.catalog().state();
+        let state = self.manager.catalog().state();
         let read = |said| read_settlement(&self.id, said, |stream| state.is_deleted(stream));
         let said = request.settlements.iter().map(read).collect::<Result<Vec<_>, _>>()?;
         let (settled, ticket) = self.change(|work, now| {
@@ -82,7 +83,7 @@ impl Desk {
             lane: Lane { stream: self.id.stream, ..Lane::try_from(lane)? },
             offset: Offset(request.offset),
         };
-        Box::pin(self.gateway.refresh_retention(&self.cell)).await;
+        Box::pin(self.manager.refresh_retention(&self.cell)).await;
         let ((shown, dead, is_redriven), ticket) = self.change(|work, now| {
             work.queue.pass(now);
             (work.queue.look_up(place), work.queue.dead(), work.queue.redriven_from(place).is_some())
@@ -93,7 +94,7 @@ impl Desk {
         if matches!(shown.state(), State::Waiting | State::Done)
             && shown.tries == 0
             && shown.reason.is_empty()
-            && let Some(kept) = Box::pin(self.gateway.kept_by_transaction(place)).await
+            && let Some(kept) = Box::pin(kept_by_transaction(&self.manager, place)).await
         {
             return Ok(kept);
         }
@@ -109,7 +110,7 @@ impl Desk {
             },
             // It was never tried: the queue need not know it.
             State::Waiting if shown.tries == 0 && !is_redriven => {
-                let Some((_, hlc)) = self.gateway.find_frame(place.lane, place.offset).await? else {
+                let Some((_, hlc)) = self.manager.gateway().find_frame(place.lane, place.offset).await? else {
                     let message = format!("offset {} of the requested lane has no event in this region", place.offset);
                     return Err(invalid(message));
                 };

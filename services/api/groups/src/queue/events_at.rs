@@ -11,9 +11,10 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::desk::Desk;
 use super::letter_batch::original_of;
-use crate::gateway::Gateway;
-use crate::region::lane_read::{LaneBatch, LaneRead, damaged, read_with_room};
-use crate::region::peers::PeerError;
+use crate::manager::GroupManager;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged, read_with_room};
+use meridian_reads::peers::PeerError;
+use meridian_reads::anywhere::read_anywhere;
 
 /// Read at once; a larger batch comes whole.
 const READ_BYTES: usize = 128 * 1024;
@@ -41,7 +42,7 @@ impl Desk {
             places.iter().filter_map(|place| Some((*place, work.queue.redriven_from(*place)?))).collect()
         });
         let mut letters: BTreeMap<Place, Place> = letters.map(|(letters, _)| letters).unwrap_or_default();
-        letters.retain(|_, letter| self.gateway.catalog().state().stream(letter.lane.stream).is_some());
+        letters.retain(|_, letter| self.manager.catalog().state().stream(letter.lane.stream).is_some());
         let wanted: Vec<Place> = letters.values().copied().collect();
         let mut copies = self.read_places(&wanted, bytes).await;
         for (place, letter) in letters {
@@ -62,11 +63,11 @@ impl Desk {
             lanes.entry(lane).or_default().insert(offset);
         }
         for (lane, offsets) in &mut lanes {
-            *offsets = offsets.split_off(&self.gateway.first_untrimmed(*lane));
+            *offsets = offsets.split_off(&self.manager.reads().first_untrimmed(*lane));
         }
         let (mut contents, mut wanted) = (Contents::default(), bytes);
         for (lane, offsets) in lanes {
-            match self.gateway.events_at(lane, offsets, wanted).await {
+            match self.manager.events_at(lane, offsets, wanted).await {
                 Ok((found, left)) => {
                     wanted = wanted.saturating_sub(found.values().map(Content::bytes).sum());
                     contents.left.extend(left.into_iter().map(|offset| Place { lane, offset }));
@@ -83,11 +84,11 @@ impl Desk {
     }
 }
 
-impl Gateway {
+impl GroupManager {
     /// Batches of a lane from an offset on, from whichever node of the region serves it, and its end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
-        let read = || self.read_anywhere(lane, from, READ_BYTES);
-        read_with_room(&self.budgets().delivery, READ_BYTES, read).await
+        let read = || read_anywhere(self.reads(), lane, from, READ_BYTES);
+        read_with_room(&self.gateway().budgets().delivery, READ_BYTES, read).await
     }
 
     /// Events of a lane, until they have so many bytes, and the offsets that are left then. Events that nobody keeps are in neither.
@@ -102,7 +103,7 @@ impl Gateway {
         while let Some(from) = wanted.first().copied().filter(|_| bytes < most) {
             let (batches, _, _room) = self.read_batches(lane, from).await?;
             let next = batches.last().map_or(from, LaneBatch::next);
-            if next <= from && !self.is_written(lane) {
+            if next <= from && !self.reads().is_written(lane) {
                 // The lane ended when its region was restored or removed. Only another region can have more of it.
                 wanted.clear();
                 break;
@@ -130,9 +131,9 @@ impl Gateway {
         lane: Lane,
         offsets: BTreeSet<Offset>,
     ) -> Result<BTreeMap<Offset, Content>, ApiError> {
-        let Some(shard) = self.shard_of(lane) else { return Ok(BTreeMap::new()) };
+        let Some(shard) = self.reads().shard_of(lane) else { return Ok(BTreeMap::new()) };
         let mut found = BTreeMap::new();
-        let held = self.held_elsewhere(lane.stream, &BTreeSet::from([shard]), None).await;
+        let held = self.reads().held_elsewhere(lane.stream, &BTreeSet::from([shard]), None).await;
         for offset in offsets {
             if found.contains_key(&offset) {
                 continue;
@@ -157,13 +158,13 @@ impl Gateway {
     }
 
     async fn read_far(&self, node: NodeId, lane: Lane, from: Offset) -> Result<Vec<LaneBatch>, PeerError> {
-        let read = || self.peers().read_lane(node, lane, from, READ_BYTES as u64);
-        Ok(read_with_room(&self.budgets().delivery, READ_BYTES, read).await?.0)
+        let read = || self.reads().peers().read_lane(node, lane, from, READ_BYTES as u64);
+        Ok(read_with_room(&self.gateway().budgets().delivery, READ_BYTES, read).await?.0)
     }
 
     fn is_any_region_silent(&self) -> bool {
         let state = self.catalog().state();
-        state.nodes().any(|node| self.is_elsewhere(node.id) && self.silent_nodes().has(node.id))
+        state.nodes().any(|node| self.reads().is_elsewhere(node.id) && self.reads().silent_nodes().has(node.id))
     }
 
     /// Takes events out of batches, which are decompressed one after the other.
@@ -173,7 +174,7 @@ impl Gateway {
         batches: Vec<LaneBatch>,
         wanted: BTreeSet<Offset>,
     ) -> Result<Vec<(Offset, Content)>, ApiError> {
-        let _opened = self.budgets().opened.acquire(BATCH_BYTES as u64).await;
+        let _opened = self.gateway().budgets().opened.acquire(BATCH_BYTES as u64).await;
         let picked = tokio::task::spawn_blocking(move || pick(lane, batches, &wanted)).await;
         picked.map_err(|_| self.not_ready())?
     }

@@ -10,9 +10,9 @@ use meridian_storage::KeptRow;
 use meridian_types::{Cursor, ShardId};
 use meridian_wire::ApiError;
 
-use crate::coordination::memory::{Memory, Share};
-use crate::gateway::Gateway;
-use crate::region::kept_rows::Wanted;
+use crate::runtime::memory::{Memory, Share};
+use crate::manager::GroupManager;
+use meridian_reads::kept_rows::Wanted;
 
 /// So many of a queue's rows fit into a message in any case.
 const ROWS_AT_ONCE: usize = 100;
@@ -33,19 +33,19 @@ impl Rows {
     }
 
     /// The next part; none: those were all.
-    async fn next(&mut self, gateway: &Gateway) -> Result<Option<Vec<KeptRow>>, ApiError> {
+    async fn next(&mut self, manager: &GroupManager) -> Result<Option<Vec<KeptRow>>, ApiError> {
         if self.is_over {
             return Ok(None);
         }
         let shard = self.shard;
         let wanted = Wanted { prefix: self.prefix.clone(), after: self.after.take(), limit: ROWS_AT_ONCE };
-        let parts = if shard.origin == gateway.host().home() {
-            gateway.kept_here(vec![shard], wanted).await?
+        let parts = if shard.origin == manager.host().home() {
+            manager.reads().kept_here(vec![shard], wanted).await?
         } else {
-            gateway.kept_rows([shard], &wanted).await?
+            manager.reads().kept_rows([shard], &wanted).await?
         };
         if parts.is_empty() {
-            return Err(gateway.shard_unreachable(shard));
+            return Err(manager.reads().shard_unreachable(shard));
         }
         let rows: Vec<KeptRow> = parts.into_iter().flat_map(|(_, rows)| rows).collect();
         self.is_over = rows.len() < ROWS_AT_ONCE;
@@ -54,22 +54,22 @@ impl Rows {
     }
 }
 
-impl Gateway {
+
     /// A queue as a shard's log has it.
     ///
     /// # Errors
     /// SHARD_UNREACHABLE; OVERLOADED: there is no room for it.
     pub(crate) async fn restore_queue(
-        &self,
+        manager: &GroupManager,
         begins: (Settings, u64, Cursor),
         id: &GroupId,
         shard: ShardId,
         memory: &Arc<Memory>,
     ) -> Result<Queue, ApiError> {
-        let (mut restoring, mut share) = (Restoring::new(begins, id, self.now()), Share::new(memory));
+        let (mut restoring, mut share) = (Restoring::new(begins, id, manager.now()), Share::new(memory));
         for prefix in restoring.keys.clone() {
             let mut rows = Rows::new(shard, prefix);
-            while let Some(part) = rows.next(self).await? {
+            while let Some(part) = rows.next(manager).await? {
                 part.iter().for_each(|row| restoring.take(row));
                 share.set(restoring.memory());
                 if restoring.memory() > SMALL_BYTES && !share.has_room() {
@@ -78,6 +78,6 @@ impl Gateway {
             }
         }
         // With a million events that takes a moment.
-        tokio::task::spawn_blocking(move || restoring.finish()).await.map_err(|_| self.not_ready())
+        tokio::task::spawn_blocking(move || restoring.finish()).await.map_err(|_| manager.not_ready())
     }
-}
+

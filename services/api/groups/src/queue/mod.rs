@@ -3,15 +3,16 @@
 //! Flows in: what workers want and say, and the stream. Flows out: leased events, once the log has kept that they are, and dead letters. Must never
 //! tell anybody what the log has not kept.
 
-mod care;
+pub mod care;
 mod dead_letters;
-pub(crate) mod desk;
+pub mod desk;
 mod events_at;
-mod exposure;
+pub(crate) mod exposure;
 mod letter_batch;
-mod load;
+pub(crate) mod load;
 mod reader;
 mod receive;
-mod retention;
+pub mod retention;
 mod transactions;
-mod wake;
+pub mod wake;
+mod restore;

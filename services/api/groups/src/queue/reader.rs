@@ -13,8 +13,8 @@ use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
 use super::desk::Desk;
-use crate::coordination::coordinator::Work;
-use crate::subscribe::subscription::{Order, open_at_once};
+use crate::runtime::coordinator::Work;
+use meridian_gateway::subscribe::subscription::{Order, open_at_once};
 
 /// Longer than a worker may wait for an event.
 const UNASKED_AT_MOST: Duration = Duration::from_secs(30);
@@ -89,7 +89,7 @@ impl Desk {
             ..v1::SubscribeStart::default()
         };
         let order = if is_ordered { Order::MirroredByKey } else { Order::ByLane };
-        let (mut answers, mut end) = open_at_once(self.gateway.clone(), start, order, None).await?;
+        let (mut answers, mut end) = open_at_once(self.manager.gateway().clone(), start, order, None).await?;
         let mut full_since = None;
         loop {
             let ((wants, is_ordered), _) = self.change(|work, now| {
@@ -146,8 +146,8 @@ impl Desk {
             return Ok(());
         }
         let mut ends = Cursor::start(self.id.stream);
-        for extent in self.gateway.queue_extents(self.id.stream).await? {
-            let end = self.gateway.held_up_at(&extent).unwrap_or(extent.end);
+        for extent in self.manager.queue_extents(self.id.stream).await? {
+            let end = self.manager.reads().held_up_at(&extent).unwrap_or(extent.end);
             ends.set(extent.lane.origin, extent.lane.partition, end);
         }
         let has_grown = self.own_stream().is_some_and(|row| !row.grown_from.is_empty());
@@ -158,7 +158,7 @@ impl Desk {
 
     /// The stream's name, and its tenant's; none: it is gone.
     fn stream_ref(&self) -> Option<v1::StreamRef> {
-        let state = self.gateway.catalog().state();
+        let state = self.manager.catalog().state();
         let row = state.stream(self.id.stream)?;
         let tenant = state.tenant(row.tenant)?.name.to_string();
         Some(v1::StreamRef { tenant, stream: row.name.to_string() })

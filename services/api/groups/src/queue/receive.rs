@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::super::refusals::{RETRY_AFTER, not_leader};
 use super::desk::{Desk, lease_of};
 use super::events_at::Contents;
-use crate::coordination::coordinator::Cell;
-use crate::coordination::keeper::Ticket;
+use crate::runtime::coordinator::Cell;
+use crate::runtime::keeper::Ticket;
 
 /// About how much an answer holds.
 const ANSWER_BYTES: usize = 2 << 20;
@@ -104,8 +104,8 @@ impl Desk {
                 return Err(self.coordinator.memory.full());
             }
             let until = if has_caught_up { until } else { until.max(began + BEGIN_WITHIN) };
-            if self.gateway.is_draining() {
-                return Err(self.gateway.not_ready());
+            if self.manager.is_draining() {
+                return Err(self.manager.not_ready());
             }
             if Instant::now() >= until {
                 return Ok(v1::ReceiveResponse { stalled, ..Default::default() });
@@ -114,12 +114,12 @@ impl Desk {
             tokio::select! {
                 () = news => {}
                 () = tokio::time::sleep_until(wake) => {}
-                () = self.gateway.until_draining() => {}
+                () = self.manager.until_draining() => {}
             }
             if self.coordinator.is_over() {
                 return Err(not_leader());
             }
-            if self.gateway.catalog().state().stream(self.id.stream).is_none() {
+            if self.manager.catalog().state().stream(self.id.stream).is_none() {
                 // There may be one of its name again, whose events the worker gets if it asks anew.
                 let message = "the stream was deleted while the worker waited for its events";
                 return Err(ApiError::new(Reason::StreamNotFound, message).retry_after(RETRY_AFTER));
@@ -141,7 +141,7 @@ impl Desk {
         for Leased { place, content, .. } in &mut leased {
             // It may have been read ahead before somebody trimmed it.
             if place.offset
-                < *trimmed.entry(place.lane).or_insert_with(|| self.gateway.first_untrimmed(place.lane))
+                < *trimmed.entry(place.lane).or_insert_with(|| self.manager.reads().first_untrimmed(place.lane))
             {
                 *content = None;
             }

@@ -6,25 +6,25 @@ use meridian_coordination::stored::GroupId;
 use meridian_types::{Cursor, Lane, Offset, ShardId, StreamId};
 use meridian_wire::ApiError;
 
-use crate::coordination::coordinator::{Cell, Coordinator};
-use crate::gateway::Gateway;
-use crate::region::extents::Extent;
+use crate::runtime::coordinator::{Cell, Coordinator};
+use crate::manager::GroupManager;
+use meridian_reads::extents::Extent;
 
-impl Gateway {
+impl GroupManager {
     /// The first offset of each lane that a reachable region has. Other regions are asked only where this one begins after `needed`.
     pub(super) async fn first_retained(&self, needed: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed.stream).await?;
         let lacking = extents
             .iter()
             .filter(|extent| extent.start > needed.next(extent.lane.origin, extent.lane.partition));
-        let shards: BTreeSet<ShardId> = lacking.filter_map(|extent| self.shard_of(extent.lane)).collect();
+        let shards: BTreeSet<ShardId> = lacking.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
         let elsewhere = match shards.is_empty() {
             true => BTreeMap::new(),
-            false => self.held_elsewhere(needed.stream, &shards, None).await,
+            false => self.reads().held_elsewhere(needed.stream, &shards, None).await,
         };
         let first = |extent: &Extent| {
             let starts = elsewhere.get(&extent.lane).into_iter().flatten().map(|holding| holding.start);
-            (extent.lane, starts.fold(extent.start, Offset::min).max(self.first_untrimmed(extent.lane)))
+            (extent.lane, starts.fold(extent.start, Offset::min).max(self.reads().first_untrimmed(extent.lane)))
         };
         Ok(extents.iter().map(first).collect())
     }
@@ -32,7 +32,7 @@ impl Gateway {
     /// The extents of all lanes of a stream; none if it was deleted.
     pub(super) async fn queue_extents(&self, stream: StreamId) -> Result<Vec<Extent>, ApiError> {
         let Some(row) = self.catalog().state().stream(stream).cloned() else { return Ok(Vec::new()) };
-        self.extents(row.id, self.shards_of_stream(&row), None).await
+        self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await
     }
 
     /// A queue's start cursor. Lanes that `start` does not name begin at their first retained event: earlier events are not the queue's losses.
@@ -48,11 +48,11 @@ impl Gateway {
 
     /// Moves a queue without workers past the transaction markers and aborted events that come next. Once they are dropped, they cannot be
     /// told apart from lost events.
-    pub(crate) async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &Cell) {
+    pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &Cell) {
         let unread = cell.lock().and_then(|state| {
             state.work.as_ref().filter(|work| !work.is_read).map(|work| work.queue.reading())
         });
-        let Some(unread) = unread.filter(|_| self.knows_transactions()) else { return };
+        let Some(unread) = unread.filter(|_| self.gateway().knows_transactions()) else { return };
         for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
             let first = unread.next(extent.lane.origin, extent.lane.partition);
             let next = if first < extent.start { first } else { self.past_hidden(&extent, first).await };
@@ -67,14 +67,14 @@ impl Gateway {
     }
 
     /// Tells the queue in `cell`, if there is one, where its lanes begin. If that cannot be found out now, it keeps its last knowledge.
-    pub(crate) async fn refresh_retention(&self, cell: &Cell) {
+    pub async fn refresh_retention(&self, cell: &Cell) {
         let cursor = cell.lock().and_then(|state| Some(state.work.as_ref()?.queue.cursor()));
         let Some(cursor) = cursor else { return };
         let Ok(retained) = self.first_retained(&cursor).await else { return };
         let Some(mut state) = cell.lock() else { return };
         let Some(work) = &mut state.work else { return };
         for (lane, first) in retained.into_iter().filter(|(_, first)| *first > Offset::ZERO) {
-            work.queue.set_retained(lane, first, self.first_untrimmed(lane));
+            work.queue.set_retained(lane, first, self.reads().first_untrimmed(lane));
         }
     }
 }

@@ -14,26 +14,26 @@ use v1::ask_group_request::Ask;
 use super::super::ask::request_of;
 use super::super::find::until_applied;
 use super::super::refusals::not_leader;
-use crate::gateway::Gateway;
+use crate::manager::GroupManager;
 
 /// How often it is looked whether the node leads something new.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A shard without its majority does not hold up the others for longer.
 const WOKEN_WITHIN: Duration = Duration::from_secs(5);
 
-impl Gateway {
+
     /// Does so for ever.
-    pub async fn keep_queues_going(self) {
+    pub async fn keep_queues_going(manager: GroupManager) {
         let mut woken: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             looks.tick().await;
-            let home = self.host().home();
-            for shard in self.host().all() {
+            let home = manager.host().home();
+            for shard in manager.host().all() {
                 let leads = shard.progress().leads.filter(|_| shard.id.origin == home);
                 let Some(epoch) = leads.filter(|epoch| woken.get(&shard.id) != Some(epoch)) else { continue };
-                let wakes = Box::pin(self.wake_queues(shard.id));
+                let wakes = Box::pin(wake_queues(&manager, shard.id));
                 match tokio::time::timeout(WOKEN_WITHIN, wakes).await {
                     Ok(Ok(())) => {
                         woken.insert(shard.id, epoch);
@@ -49,19 +49,19 @@ impl Gateway {
     }
 
     /// Loads each queue of a shard.
-    async fn wake_queues(&self, shard: ShardId) -> Result<(), ApiError> {
-        let Route::Here(leader) = self.region().route(shard) else { return Err(not_leader()) };
+    async fn wake_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+        let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
         until_applied(&leader).await?;
         let mut without_room = None;
-        for row in self.rows_behind(all_groups(), shard).await? {
+        for row in manager.rows_behind(all_groups(), shard).await? {
             let is_queue =
                 read_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
             let Some(id) = GroupId::read(&row.key).filter(|_| is_queue) else { continue };
-            if self.shard_of_group(&id) != shard {
+            if manager.shard_of_group(&id) != shard {
                 continue;
             }
             let request = request_of(&id, Ask::Get(v1::GetGroupRequest::default()));
-            match self.coordinate(id, request).await {
+            match manager.coordinate(id, request).await {
                 Err(error) if matches!(error.reason, Reason::NotLeader | Reason::NotReady) => {
                     return Err(error);
                 }
@@ -73,4 +73,4 @@ impl Gateway {
         }
         without_room.map_or(Ok(()), Err)
     }
-}
+

@@ -30,7 +30,7 @@ const IDLE: Duration = Duration::from_secs(60);
 
 /// Who works for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub enum Standing {
     /// Members of this region.
     Here,
     /// Those of another one, and when that was last heard.
@@ -38,7 +38,7 @@ pub(crate) enum Standing {
 }
 
 /// A work queue, and what this node does for it.
-pub(crate) struct Work {
+pub struct Work {
     pub queue: Queue,
     /// When a worker has last wanted something.
     pub asked: Instant,
@@ -60,7 +60,7 @@ impl Work {
 }
 
 /// A group and what is on its way into the log.
-pub(crate) struct State {
+pub struct State {
     /// None: there is none, or another region has it.
     pub group: Option<Group>,
     /// Where the group is a work queue.
@@ -103,7 +103,7 @@ impl State {
 }
 
 /// The place of a group.
-pub(crate) struct Cell {
+pub struct Cell {
     pub state: OnceCell<Mutex<State>>,
     /// Told whenever anything has changed of who has what.
     pub changed: watch::Sender<()>,
@@ -134,7 +134,7 @@ impl Cell {
 }
 
 /// The groups of a shard, during one leadership.
-pub(crate) struct Coordinator {
+pub struct Coordinator {
     pub leader: ShardHandle,
     epoch: LeaderEpoch,
     pub keeper: Keeper,
@@ -249,7 +249,7 @@ impl Coordinator {
 }
 
 /// See the module.
-pub(crate) struct Coordinators {
+pub struct Coordinators {
     clock: Arc<dyn Clock>,
     memory: Arc<Memory>,
     last_stored: Arc<LastStored>,

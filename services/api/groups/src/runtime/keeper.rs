@@ -23,11 +23,11 @@ pub(super) const KEPT_WITHIN: Duration = Duration::from_secs(5);
 
 /// A change on its way into the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket(u64);
+pub struct Ticket(u64);
 
 /// Why it is not known whether rows are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotKept {
+pub enum NotKept {
     /// This node leads the shard no more, or stops.
     Over,
     /// It takes too long.
@@ -94,7 +94,7 @@ impl Waiting {
 }
 
 /// See the module.
-pub(crate) struct Keeper {
+pub struct Keeper {
     waiting: Arc<Mutex<Waiting>>,
     /// Tells the task that there are some. It ends with this.
     wake: mpsc::Sender<()>,
@@ -170,7 +170,7 @@ impl Keeper {
 }
 
 /// Rows that are written again. What changes between their reading and their writing stays as it was changed.
-pub(crate) struct Again<'a> {
+pub struct Again<'a> {
     keeper: &'a Keeper,
     before: Ticket,
 }

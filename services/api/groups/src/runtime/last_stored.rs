@@ -7,7 +7,7 @@ use meridian_shard::ShardHost;
 use meridian_types::{Hlc, Partition, ShardId, StreamId, shard_of};
 
 /// Looks at the shards that this node has.
-pub(crate) struct LastStored {
+pub struct LastStored {
     host: Arc<ShardHost>,
     catalog: CatalogHandle,
 }

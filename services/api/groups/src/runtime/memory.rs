@@ -31,7 +31,7 @@ pub(super) fn memory_of(group: Option<&Group>) -> usize {
 }
 
 /// Of a node, over all shards.
-pub(crate) struct Memory {
+pub struct Memory {
     limit: u64,
     taken: AtomicU64,
 }

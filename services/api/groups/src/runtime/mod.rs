@@ -3,9 +3,9 @@
 //!
 //! Flows in: groups with what has changed of them. Flows out: rows for the log, and when it has kept them.
 
-pub(crate) mod coordinator;
+pub mod coordinator;
 pub(crate) mod keeper;
-pub(crate) mod last_stored;
-pub(crate) mod memory;
-pub(crate) mod outlooks;
+pub mod last_stored;
+pub mod memory;
+pub mod outlooks;
 pub(crate) mod waiters;

@@ -15,7 +15,7 @@ const GROUPS: usize = 4096;
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Outlooks(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
+pub struct Outlooks(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
 
 impl Outlooks {
     /// A group lacks so many events now. When it will lack none, in milliseconds; none: that is not known, or it does not catch up.

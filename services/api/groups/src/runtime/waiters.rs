@@ -5,7 +5,7 @@ use tokio::sync::futures::Notified;
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Waiters {
+pub struct Waiters {
     /// Who take any event. One is told; that one tells the next.
     any: Notify,
     /// Who take those of some lanes. All are told, for the first may have no use for what has come.

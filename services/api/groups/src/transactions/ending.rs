@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep};
 use v1::ask_group_request::Ask;
 use v1::stored_transaction::State;
 
-use crate::coordination::coordinator::Coordinator;
-use crate::coordination::keeper::NotKept;
-use crate::gateway::Gateway;
-use crate::publish::batch::Awaited;
+use crate::runtime::coordinator::Coordinator;
+use crate::runtime::keeper::NotKept;
+use crate::manager::GroupManager;
+use meridian_gateway::publish::batch::Awaited;
 
 /// Lanes and groups that are told at once.
 const AT_ONCE: usize = 256;
@@ -27,7 +27,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// Operators are told after so many tries: an election takes fewer.
 const TOLD_AFTER: u32 = 25;
 
-impl Gateway {
+impl GroupManager {
     /// Ends with the leadership: the next coordinator goes on. Without a key no id has the transaction.
     pub(super) fn end_transaction(
         self,
@@ -89,15 +89,15 @@ impl Gateway {
         let state = self.catalog().state();
         let Some(row) = state.stream(stream) else { return self.unless_deleted(stream) };
         let awaited = Awaited { regions: row.settings.min_regions, deadline: Instant::now() + STORED_WITHIN };
-        let queued = self.queue_in_time(self.check_marker(row, partition, marker, awaited)?).await?;
-        match self.finish_publish(queued).await {
+        let queued = self.gateway().queue_in_time(self.gateway().check_marker(row, partition, marker, awaited)?).await?;
+        match self.gateway().finish_publish(queued).await {
             // The lane knows this epoch already, or a later one. What is open there is to end all the same.
             Err(error)
                 if marker.fences
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let plain = self.check_marker(row, partition, Marker { fences: false, ..marker }, awaited)?;
-                self.finish_publish(self.queue_in_time(plain).await?).await.map(drop)
+                let plain = self.gateway().check_marker(row, partition, Marker { fences: false, ..marker }, awaited)?;
+                self.gateway().finish_publish(self.gateway().queue_in_time(plain).await?).await.map(drop)
             }
             published => published.map(drop),
         }

@@ -4,7 +4,7 @@
 //! whoever leads the shard from then on sees to it that its lanes and groups are told.
 
 mod ending;
-mod watch;
+pub mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,17 +23,16 @@ use v1::transaction_response::Refusal;
 use super::find::until_applied;
 use super::group_service::unexpected;
 use super::refusals::not_kept;
-use crate::coordination::coordinator::Coordinator;
-use crate::coordination::keeper::Ticket;
-use crate::gateway::Gateway;
-use crate::gateway::caller::Caller;
+use crate::runtime::coordinator::Coordinator;
+use crate::runtime::keeper::Ticket;
+use crate::manager::GroupManager;
 
 /// So long an answer waits until a transaction has ended everywhere. Its producer then finds its own events, and can begin the next at once.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
-impl Gateway {
+impl GroupManager {
     /// Asks the coordinator of a tenant's transactions.
-    pub(crate) async fn ask_transactions(
+    pub async fn ask_transactions(
         &self,
         tenant: TenantId,
         request: v1::TransactionRequest,
@@ -81,7 +80,7 @@ impl Gateway {
     }
 
     /// The transactions that a shard's log keeps.
-    async fn transactions_of<'a>(
+    pub(crate) async fn transactions_of<'a>(
         &self,
         coordinator: &'a Coordinator,
     ) -> Result<&'a Mutex<Transactions>, ApiError> {
@@ -97,7 +96,7 @@ impl Gateway {
     }
 
     /// Changes them, has the log keep that, and sees to those that are decided by it. No ticket: nothing has changed.
-    fn change_transactions<T>(
+    pub(crate) fn change_transactions<T>(
         &self,
         coordinator: &Arc<Coordinator>,
         table: &Mutex<Transactions>,
@@ -111,8 +110,8 @@ impl Gateway {
             self.transaction_log().fenced(&fenced);
         }
         for (key, decided) in table.take_decided() {
-            let gateway = self.on_behalf_of(Caller::Nobody).with_incoming(None);
-            tokio::spawn(gateway.end_transaction(coordinator.clone(), key, decided));
+            let manager = self.as_node();
+            tokio::spawn(manager.end_transaction(coordinator.clone(), key, decided));
         }
         (told, ticket)
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_coordination::transactions::KEYS;
-use meridian_metadata::catalog::TRANSACTIONS;
 use meridian_shard::ShardHandle;
 use meridian_types::{LeaderEpoch, ShardId};
 use meridian_wire::{ApiError, v1};
@@ -14,23 +13,18 @@ use v1::transaction_request::{Ask, Lingering};
 
 use super::super::find::until_applied;
 use super::super::refusals::not_leader;
-use crate::gateway::Gateway;
-use crate::region::kept_rows::Wanted;
-use crate::region::own_replicas::blocking;
+use crate::manager::GroupManager;
+use meridian_reads::kept_rows::Wanted;
+use meridian_reads::own_replicas::blocking;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// What has been open in a lane for so long is reported, and again after as long.
 const LINGERS_AFTER: Duration = Duration::from_secs(15);
 
-impl Gateway {
+impl GroupManager {
     /// Does so for ever.
     pub async fn keep_transactions_ending(self) {
-        tokio::join!(self.watch_times(), self.watch_lanes(), self.watch_stalls());
-    }
-
-    /// Whether there may be any.
-    pub(crate) fn knows_transactions(&self) -> bool {
-        self.catalog().state().feature_level() >= TRANSACTIONS
+        tokio::join!(self.watch_times(), self.watch_lanes());
     }
 
     async fn watch_times(&self) {
@@ -39,7 +33,7 @@ impl Gateway {
         let mut taken_up: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
         loop {
             looks.tick().await;
-            if !self.knows_transactions() {
+            if !self.gateway().knows_transactions() {
                 continue;
             }
             let home = self.host().home();
@@ -66,7 +60,7 @@ impl Gateway {
     async fn take_up(&self, leader: &ShardHandle) -> Result<(), ApiError> {
         until_applied(leader).await?;
         let any = Wanted { prefix: KEYS.to_vec(), after: None, limit: 1 };
-        if self.kept_here(vec![leader.id], any).await?.iter().all(|(_, rows)| rows.is_empty()) {
+        if self.reads().kept_here(vec![leader.id], any).await?.iter().all(|(_, rows)| rows.is_empty()) {
             return Ok(());
         }
         let coordinator = self.coordinators().of(leader).ok_or_else(not_leader)?;
@@ -78,7 +72,7 @@ impl Gateway {
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             looks.tick().await;
-            if self.knows_transactions()
+            if self.gateway().knows_transactions()
                 && let Err(error) = Box::pin(self.report_lingering()).await
             {
                 tracing::debug!(%error, "failed to report lingering transactions; will retry");
@@ -94,7 +88,7 @@ impl Gateway {
             let is_young = u128::from(now.0.abs_diff(open.since.time().0)) < LINGERS_AFTER.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) =
-                tenant.filter(|_| lane.origin == home && !is_young && self.shard_of(lane).is_some_and(leads))
+                tenant.filter(|_| lane.origin == home && !is_young && self.reads().shard_of(lane).is_some_and(leads))
             else {
                 continue;
             };

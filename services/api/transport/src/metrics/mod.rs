@@ -3,11 +3,11 @@
 //! Flows in: what others count and set. Flows out: the text that Prometheus reads, and the table behind it for the manual and for the
 //! tests of dashboards and alert rules. Must never look anything up: what is only known when somebody asks is set by whoever knows it.
 
-mod gauge_set;
-mod labels;
-mod maybe_gauge;
-mod set_counter;
-mod table;
+pub mod gauge_set;
+pub mod labels;
+pub mod maybe_gauge;
+pub mod set_counter;
+pub mod table;
 
 use meridian_wire::ApiError;
 
@@ -20,7 +20,7 @@ pub use table::{MetricRow, Metrics, list_metrics};
 
 impl Metrics {
     /// Counts a refusal.
-    pub(crate) fn count_refusal(&self, error: &ApiError) {
+    pub fn count_refusal(&self, error: &ApiError) {
         let label = ReasonLabel { reason: error.reason.as_str().to_owned() };
         self.refused_requests.get_or_create(&label).inc();
     }

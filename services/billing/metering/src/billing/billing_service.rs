@@ -3,17 +3,17 @@
 use meridian_wire::v1;
 use tonic::{Request, Response, Status};
 
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
 
 /// Implements BillingService.
-pub(crate) struct BillingApi(pub Gateway);
+pub struct BillingApi(pub Billing);
 
 macro_rules! calls {
     ($($name:ident($request:ident) -> $response:ident;)*) => {
         #[tonic::async_trait]
         impl v1::billing_service_server::BillingService for BillingApi {
             $(async fn $name(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                self.0.answer(self.0.$name(request.into_inner()).await)
+                self.0.gateway().answer(self.0.$name(request.into_inner()).await)
             })*
         }
     };

@@ -5,18 +5,19 @@ use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
 use super::requests::{PAGE, bad_token, given, invalid, page};
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
+use crate::billing::sight::sight;
 
 /// So many budgets are computed at one look into the books: nothing is added to those meanwhile.
 const AT_ONCE: usize = 100;
 
-impl Gateway {
+impl Billing {
     pub(super) async fn put_budget(
         &self,
         request: v1::PutBudgetRequest,
     ) -> Result<v1::PutBudgetResponse, ApiError> {
         let budget = given(request.budget, "budget")?;
-        self.may_as_owner(&self.catalog().state(), &budget.organisation)?;
+        self.gateway().may_as_owner(&self.catalog().state(), &budget.organisation)?;
         let amount = parse_amount(&budget.amount)
             .map_err(|error| invalid(format!("invalid budget amount: {error}")))?;
         if amount <= Decimal::ZERO {
@@ -34,7 +35,7 @@ impl Gateway {
             "" => ("", ""),
             token => token.split_once('/').ok_or_else(bad_token)?,
         };
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         let rows = sight.organisations(from.0, &request.organisation).flat_map(|row| row.budgets());
         let rows = rows.skip_while(|budget| (budget.organisation.as_str(), budget.name.as_str()) < from);
         let token = |budget: &v1::Budget| format!("{}/{}", budget.organisation, budget.name);
@@ -66,7 +67,7 @@ impl Gateway {
         let (now, mut all) = (self.clock().now(), Vec::new());
         for some in budgets.chunks(AT_ONCE) {
             let some = some.to_vec();
-            let standings = self.with_books(move |books| {
+            let standings = self.meter().with_books(move |books| {
                 some.iter()
                     .map(|(id, budget)| meridian_invoice::standing(books, *id, budget, now))
                     .collect::<Vec<_>>()
@@ -81,7 +82,7 @@ impl Gateway {
         request: v1::DeleteBudgetRequest,
     ) -> Result<v1::DeleteBudgetResponse, ApiError> {
         let v1::DeleteBudgetRequest { organisation, name } = request;
-        self.may_as_owner(&self.catalog().state(), &organisation)?;
+        self.gateway().may_as_owner(&self.catalog().state(), &organisation)?;
         let deleted = self.drop_billing(BillingChange::DeleteBudget { organisation, name }).await?;
         Ok(v1::DeleteBudgetResponse { deleted })
     }

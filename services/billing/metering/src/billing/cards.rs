@@ -11,7 +11,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::proposing::{again, until_not_overtaken};
 use super::requests::{invalid, page, read_month};
 use super::sight::Sight;
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
+use crate::billing::sight::sight;
 
 /// The most cards of a page.
 const PAGE: u32 = 50;
@@ -44,7 +45,7 @@ fn check_regions(name: &str, prices: &Card, there: &[String]) -> Result<(), ApiE
     Err(refused(Reason::BadRateCard, name, error))
 }
 
-impl Gateway {
+impl Billing {
     pub(super) async fn put_rate_card(
         &self,
         request: v1::PutRateCardRequest,
@@ -94,7 +95,7 @@ impl Gateway {
                 "invalid request: `version` requires `name`; specify the name of the rate card",
             ));
         }
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         let billing = sight.state.billing();
         if version > 0 && billing.card(&name).is_none_or(|row| row.card.version != version) {
             return self.past_card(sight, name, version).await;
@@ -119,7 +120,7 @@ impl Gateway {
         if sight.state.billing().metering().is_none() {
             return Ok(v1::ListRateCardsResponse::default());
         }
-        let found = self.with_books(move |books| {
+        let found = self.meter().with_books(move |books| {
             let names_it = |invoice: &v1::Invoice| {
                 sight.owns(invoice.organisation_id)
                     && invoice.rate_card == name

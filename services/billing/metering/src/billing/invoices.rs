@@ -7,8 +7,9 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::requests::{PAGE, bad_token, given, invalid, page, read_month};
 use super::sight::Sight;
-use crate::gateway::Gateway;
-use crate::region::own_replicas::blocking;
+use crate::billing::state::Billing;
+use meridian_reads::own_replicas::blocking;
+use crate::billing::sight::sight;
 
 /// Whether a sealed invoice or credit note is what a list asks for, and the caller's to see.
 fn is_listed(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, sight: &Sight) -> bool {
@@ -43,7 +44,7 @@ fn list(
     Ok(v1::ListInvoicesResponse { invoices, next_page_token })
 }
 
-impl Gateway {
+impl Billing {
     /// Runs `f` on the invoice that a request names, and on the books that it was found in.
     ///
     /// # Errors
@@ -53,17 +54,17 @@ impl Gateway {
         named: Option<v1::InvoiceRef>,
         f: impl FnOnce(&Books, v1::Invoice) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (named, sight) = (given(named, "invoice")?, self.sight()?);
+        let (named, sight) = (given(named, "invoice")?, sight(self)?);
         let mut present = self.present_month();
         if named.number.is_empty() {
             if named.organisation.is_empty() {
                 return Err(invalid("specify an invoice by its number, or by its organisation and month"));
             }
-            self.may_as_owner(&sight.state, &named.organisation)?;
+            self.gateway().may_as_owner(&sight.state, &named.organisation)?;
             self.metered_month(&sight.state, &named.month)?;
             present = self.metered_month(&sight.state, "")?;
         }
-        let found = self.with_books(move |books| match meridian_invoice::find(books, &named, present) {
+        let found = self.meter().with_books(move |books| match meridian_invoice::find(books, &named, present) {
             Ok(invoice) => sight.owns(invoice.organisation_id).then(|| f(books, invoice)),
             Err(error) if named.number.is_empty() => {
                 let whose = meridian_invoice::whose(books, &named, present);
@@ -73,7 +74,7 @@ impl Gateway {
         });
         found.await?.unwrap_or_else(|| {
             // The grant may have come meanwhile.
-            self.may(&Resource::Cluster)?;
+            self.gateway().may(&Resource::Cluster)?;
             Err(ApiError::new(
                 Reason::NotReady,
                 "the principal's grants changed during the request; try again",
@@ -119,14 +120,14 @@ impl Gateway {
         &self,
         request: v1::ListInvoicesRequest,
     ) -> Result<v1::ListInvoicesResponse, ApiError> {
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         if !request.month.is_empty() {
             read_month(&request.month)?;
         }
         if sight.state.billing().metering().is_none() {
             return Ok(v1::ListInvoicesResponse::default());
         }
-        self.with_books(move |books| list(books, &request, &sight)).await?
+        self.meter().with_books(move |books| list(books, &request, &sight)).await?
     }
 
     pub(super) async fn check_invoice(
@@ -141,7 +142,7 @@ impl Gateway {
             );
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
-        let (books, ()) = self.fold_anew(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
+        let (books, ()) = self.meter().fold_anew(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
         blocking(move || Ok(meridian_invoice::replay(&books, &sealed))).await
     }
 
@@ -153,7 +154,7 @@ impl Gateway {
             Ok((Explanation::new(books, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
         let (explanation, cut) = begun.await?;
-        let (books, explanation) = self.fold_anew(cut, explanation, Explanation::note).await?;
+        let (books, explanation) = self.meter().fold_anew(cut, explanation, Explanation::note).await?;
         blocking(move || Ok(explanation.finish(&books))).await
     }
 }

@@ -3,15 +3,17 @@
 //! Flows in: callers' requests. Flows out: proposals for the catalog, and answers. Must never compute an amount itself, or show
 //! somebody what is another's.
 
-pub(crate) mod billing_service;
+pub(crate) mod quota_status;
+pub mod billing_service;
 mod budgets;
 mod cards;
 mod invoices;
 mod organisations;
-mod proposing;
+pub mod proposing;
 mod quotas;
 mod requests;
 mod sealing;
 mod sight;
 mod usage;
-mod watch;
+pub mod watch;
+pub mod state;

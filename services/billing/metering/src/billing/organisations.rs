@@ -5,9 +5,10 @@ use meridian_wire::{ApiError, v1};
 
 use super::proposing::again;
 use super::requests::{PAGE, given, page};
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
+use crate::billing::sight::sight;
 
-impl Gateway {
+impl Billing {
     pub(super) async fn put_organisation(
         &self,
         request: v1::PutOrganisationRequest,
@@ -29,7 +30,7 @@ impl Gateway {
         &self,
         request: v1::ListOrganisationsRequest,
     ) -> Result<v1::ListOrganisationsResponse, ApiError> {
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         let rows = sight.organisations(&request.page_token, &request.name);
         let rows = rows.map(|row| v1::Organisation::clone(&row.organisation));
         let (organisations, next_page_token) = page(rows, (request.page_size, PAGE), |row| row.name.clone());
@@ -44,7 +45,7 @@ impl Gateway {
         let id = self.catalog().state().billing().organisation(&name).map(|row| row.organisation.id);
         if let Some(id) = id.filter(|_| !force) {
             let present = self.present_month();
-            self.with_books(move |books| meridian_invoice::check_billed(books, id, present)).await??;
+            self.meter().with_books(move |books| meridian_invoice::check_billed(books, id, present)).await??;
         }
         let deleted = self.drop_billing(BillingChange::DeleteOrganisation(name)).await?;
         Ok(v1::DeleteOrganisationResponse { deleted })

@@ -6,7 +6,7 @@ use meridian_metadata::catalog::{BILLING, BillingChange, Change, INVOICE_NUMBERS
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
 
 /// For how long a change is tried again that others keep overtaking, and the longest pause between two tries, in milliseconds.
 const TRIED_FOR: Duration = Duration::from_secs(20);
@@ -21,11 +21,11 @@ pub(super) struct Done {
     pub first_number: u64,
 }
 
-impl Gateway {
+impl Billing {
     pub(super) async fn change_billing(&self, change: BillingChange) -> Result<Done, ApiError> {
         self.check_readable()?;
-        self.raise_feature_level(BILLING).await?;
-        match self.commit_change(Change::Billing(change)).await? {
+        self.gateway().raise_feature_level(BILLING).await?;
+        match self.gateway().commit_change(Change::Billing(change)).await? {
             Outcome::BillingChanged { changed, revision, first_number } => {
                 if self.catalog().state().revision() < revision {
                     return Err(again("the change was committed, but this node has not applied it yet"));
@@ -40,7 +40,7 @@ impl Gateway {
     }
 
     /// Answers BackupService.RestoreInvoiceNumbers.
-    pub(crate) async fn restore_invoice_numbers(
+    pub async fn restore_invoice_numbers(
         &self,
         request: v1::RestoreInvoiceNumbersRequest,
     ) -> Result<v1::RestoreInvoiceNumbersResponse, ApiError> {
@@ -51,7 +51,7 @@ impl Gateway {
             let message = format!("invalid invoice numbers: `invoices` must be 1 to {0}, and `credit_notes` must be at most {0}", u32::MAX);
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
-        self.raise_feature_level(INVOICE_NUMBERS).await?;
+        self.gateway().raise_feature_level(INVOICE_NUMBERS).await?;
         let restored = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored);
         Ok(v1::RestoreInvoiceNumbersResponse { changed: self.change_billing(change).await?.changed })

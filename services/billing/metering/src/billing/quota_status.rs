@@ -4,7 +4,7 @@ use meridian_access::PrincipalName;
 use meridian_types::TenantName;
 use meridian_wire::v1;
 
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
 
 /// The limits that the catalog decides, and of which nothing is left.
 fn used_up(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
@@ -14,10 +14,10 @@ fn used_up(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     full.map(|(name, _)| name.to_owned()).collect()
 }
 
-impl Gateway {
+
     /// What is used of a quota of the catalog, and which of its limits are reached.
-    pub(crate) fn quota_standing(&self, quota: &v1::Quota) -> v1::QuotaStanding {
-        let (state, accounts) = (self.catalog().state(), self.quota_table().accounts());
+    pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
+        let (state, accounts) = (billing.catalog().state(), billing.gateway().quota_table().accounts());
         let tenant = TenantName::new(quota.tenant.as_str()).ok();
         let tenant = tenant.and_then(|name| state.tenant_named(&name).map(|row| row.id));
         let account = match tenant {
@@ -43,7 +43,7 @@ impl Gateway {
         }
         v1::QuotaStanding { quota: Some(quota.clone()), used: Some(used), reached }
     }
-}
+
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,9 @@ use meridian_wire::{ApiError, v1};
 
 use super::requests::{PAGE, given, page};
 use super::sight::Sight;
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
+use crate::billing::quota_status::quota_standing;
+use crate::billing::sight::sight;
 
 /// Where a quota stands in the list: tenants by name, then principals. No tenant's name has a colon, and every principal's has.
 fn place(name: &str) -> (bool, &str) {
@@ -35,7 +37,7 @@ fn seen<'a>(sight: &'a Sight, only: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> 
     quotas.into_iter().map(AsRef::as_ref).collect()
 }
 
-impl Gateway {
+impl Billing {
     pub(super) async fn put_quota(
         &self,
         request: v1::PutQuotaRequest,
@@ -51,12 +53,12 @@ impl Gateway {
         let v1::ListQuotasRequest { page_size, page_token, tenant, principal } = request;
         let is_named = !tenant.is_empty() || !principal.is_empty();
         let only = is_named.then(|| QuotaHolder::named(&tenant, &principal)).transpose()?;
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         let rows = seen(&sight, only.as_ref()).into_iter();
         let rows = rows.skip_while(|quota| place(holder(quota)) < place(&page_token));
         let token = |row: &v1::QuotaStanding| row.quota.as_ref().map_or("", holder).to_owned();
         let (quotas, next_page_token) =
-            page(rows.map(|quota| self.quota_standing(quota)), (page_size, PAGE), token);
+            page(rows.map(|quota| quota_standing(self, quota)), (page_size, PAGE), token);
         Ok(v1::ListQuotasResponse { quotas, next_page_token, region: self.me().region.to_string() })
     }
 

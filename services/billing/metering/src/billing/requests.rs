@@ -5,8 +5,8 @@ use meridian_rating::Month;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message, Reason};
 
-use crate::gateway::Gateway;
-use crate::streams::pages::PageRoom;
+use crate::billing::state::Billing;
+use meridian_transport::pages::PageRoom;
 use crate::usage::writing::not_metered;
 
 /// The most rows of a page, unless a call says otherwise.
@@ -46,7 +46,7 @@ pub(super) fn page<T: Message>(
     (page, String::new())
 }
 
-impl Gateway {
+impl Billing {
     pub(super) fn present_month(&self) -> Month {
         Month::of(self.clock().now())
     }
@@ -76,7 +76,7 @@ impl Gateway {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::streams::pages::PAGE_BYTES;
+    use meridian_transport::pages::PAGE_BYTES;
 
     #[test]
     fn a_page_ends_at_its_size_or_its_bytes_and_names_the_next_row() {

@@ -16,7 +16,7 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use super::proposing::until_not_overtaken;
 use super::requests::invalid;
 use super::usage::metered_regions;
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
 
 /// Invoices are put into one command until they have so many bytes: the catalog's other changes wait behind it.
 const COMMAND_BYTES: usize = 512 * 1024;
@@ -156,7 +156,7 @@ impl Round {
     }
 }
 
-impl Gateway {
+impl Billing {
     pub(super) async fn seal_invoices(
         &self,
         request: v1::SealInvoicesRequest,
@@ -177,7 +177,7 @@ impl Gateway {
         }
         let month = self.metered_month(&self.catalog().state(), &month)?;
         if is_final {
-            self.raise_feature_level(FINAL_INVOICES).await?;
+            self.gateway().raise_feature_level(FINAL_INVOICES).await?;
         }
         let wanted = Arc::new(Wanted { month, organisation, early, is_final });
         let (mut answer, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));
@@ -195,10 +195,10 @@ impl Gateway {
     async fn seal_round(&self, wanted: Arc<Wanted>, from: String) -> Result<Round, ApiError> {
         let (state, at) = (self.catalog().state(), self.clock().now());
         let under = state.billing().terms_version();
-        let mut round = self.with_books(move |books| wanted.round(&state, books, &from, at)).await??;
+        let mut round = self.meter().with_books(move |books| wanted.round(&state, books, &from, at)).await??;
         // They are of one look into the books, so they have one cut.
         let Some(first) = round.invoices.first() else { return Ok(round) };
-        self.until_cut_is_safe(first.cut.as_ref()).await?;
+        self.meter().until_cut_is_safe(first.cut.as_ref()).await?;
         let told = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
         let told = round.invoices.iter().map(told).collect();
         let invoices = std::mem::replace(&mut round.invoices, told);
@@ -222,10 +222,10 @@ impl Gateway {
     ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
         let (under, at) = (self.catalog().state().billing().terms_version(), self.clock().now());
         let mut note =
-            self.with_books(move |books| meridian_invoice::credit_note(books, &request, at)).await??;
+            self.meter().with_books(move |books| meridian_invoice::credit_note(books, &request, at)).await??;
         let created = note.number.is_empty();
         if created {
-            self.until_cut_is_safe(note.cut.as_ref()).await?;
+            self.meter().until_cut_is_safe(note.cut.as_ref()).await?;
             let change = BillingChange::Credit { note: Box::new(note.clone()), under };
             note.number = invoice_number(note.kind(), self.change_billing(change).await?.first_number);
         }

@@ -8,7 +8,7 @@ use meridian_metadata::catalog::{Catalog, OrganisationRow};
 use meridian_types::TenantId;
 use meridian_wire::ApiError;
 
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
 
 /// See the module. It is of one call, and of the catalog as that found it.
 #[derive(Clone)]
@@ -26,21 +26,21 @@ struct Only {
     views_all: bool,
 }
 
-impl Gateway {
+
     /// # Errors
     /// NOT_READY.
-    pub(super) fn sight(&self) -> Result<Sight, ApiError> {
-        self.check_readable()?;
-        let state = self.catalog().state();
+    pub(super) fn sight(billing: &Billing) -> Result<Sight, ApiError> {
+        billing.check_readable()?;
+        let state = billing.catalog().state();
         let has = |who, what| state.access().decide(who, what, &Resource::Cluster).is_ok();
-        let only = self.principal().filter(|who| !has(who, Permission::ManageBilling)).map(|who| {
+        let only = billing.gateway().principal().filter(|who| !has(who, Permission::ManageBilling)).map(|who| {
             let owned = state.billing().organisations().filter(|row| row.is_owned_by(who));
             let owned = owned.map(|row| row.organisation.id).collect();
             Only { principal: who.clone(), owned, views_all: has(who, Permission::View) }
         });
         Ok(Sight { state, only })
     }
-}
+
 
 impl Sight {
     pub fn is_of_all(&self) -> bool {

@@ -7,7 +7,8 @@ use meridian_metadata::catalog::{BillingChange, Catalog, HOUR_MS, RegionRow};
 use meridian_rating::Month;
 use meridian_wire::{ApiError, v1};
 
-use crate::gateway::Gateway;
+use crate::billing::state::Billing;
+use crate::billing::sight::sight;
 
 /// The regions that seal windows: one without nodes has nobody to do that, and no usage.
 pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
@@ -29,7 +30,7 @@ fn reconciliation(books: &Books, month: Month) -> v1::GetReconciliationResponse 
     found
 }
 
-impl Gateway {
+impl Billing {
     pub(super) async fn start_metering(
         &self,
         request: v1::StartMeteringRequest,
@@ -50,7 +51,7 @@ impl Gateway {
         let state = self.catalog().state();
         let metering = state.billing().metering().copied();
         let regions = match metering {
-            Some(_) => self.with_books(move |books| watermarks(&state, books)).await?,
+            Some(_) => self.meter().with_books(move |books| watermarks(&state, books)).await?,
             None => Vec::new(),
         };
         Ok(v1::GetMeteringResponse { metering, regions })
@@ -60,7 +61,7 @@ impl Gateway {
         &self,
         request: v1::GetUsageRequest,
     ) -> Result<v1::GetUsageResponse, ApiError> {
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         let month = self.metered_month(&sight.state, &request.month)?;
         let usage = move |books: &Books| {
             let owns = |tenant, day| books.facts().owner(tenant, day).is_some_and(|id| sight.owns(id));
@@ -70,19 +71,19 @@ impl Gateway {
             let sealed = metered_regions(&sight.state).map(|region| books.watermark(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed.min().unwrap_or_default(), ..usage })
         };
-        self.with_books(usage).await?
+        self.meter().with_books(usage).await?
     }
 
     pub(super) async fn get_cost(
         &self,
         request: v1::GetCostRequest,
     ) -> Result<v1::GetCostResponse, ApiError> {
-        let sight = self.sight()?;
+        let sight = sight(self)?;
         if !request.organisation.is_empty() {
-            self.may_as_owner(&sight.state, &request.organisation)?;
+            self.gateway().may_as_owner(&sight.state, &request.organisation)?;
         }
         let month = self.metered_month(&sight.state, &request.month)?;
-        self.with_books(move |books| meridian_invoice::cost(books, &request, month, &|id| sight.owns(id)))
+        self.meter().with_books(move |books| meridian_invoice::cost(books, &request, month, &|id| sight.owns(id)))
             .await?
     }
 
@@ -92,6 +93,6 @@ impl Gateway {
     ) -> Result<v1::GetReconciliationResponse, ApiError> {
         self.check_readable()?;
         let month = self.metered_month(&self.catalog().state(), &request.month)?;
-        self.with_books(move |books| reconciliation(books, month)).await
+        self.meter().with_books(move |books| reconciliation(books, month)).await
     }
 }

@@ -8,8 +8,8 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::metrics::{BudgetLabel, CheckLabel};
+use crate::billing::state::Billing;
+use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 
 /// How often a node looks whether it is the clerk.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -62,16 +62,16 @@ fn differences(books: &Books, now: Timestamp) -> Vec<(CheckLabel, u64)> {
     CHECKS.map(of).into()
 }
 
-impl Gateway {
+
     /// Keeps the gauges for as long as the node runs.
-    pub async fn keep_watching_budgets(self) {
+    pub async fn keep_watching_budgets(billing: Billing) {
         let mut due = Instant::now();
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let window = self.catalog().state().billing().metering().map(|metering| metering.window_ms);
+            let window = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
             let began = Instant::now();
-            let Some(window) = window.filter(|_| self.is_clerk()) else {
-                self.show_billing(Gauges::default());
+            let Some(window) = window.filter(|_| billing.meter().is_clerk()) else {
+                show_billing(&billing, Gauges::default());
                 due = began;
                 continue;
             };
@@ -79,9 +79,9 @@ impl Gateway {
                 continue;
             }
             // Where the books cannot be read the last values stay: an alert is not to end for that.
-            match self.billing_gauges().await {
+            match billing_gauges(&billing).await {
                 Ok(gauges) => {
-                    self.show_billing(gauges);
+                    show_billing(&billing, gauges);
                     let rest = (began.elapsed() * REST).min(LONGEST_REST);
                     due = began + Duration::from_millis(window).min(COMPUTE_EVERY).max(rest);
                 }
@@ -90,9 +90,9 @@ impl Gateway {
         }
     }
 
-    async fn billing_gauges(&self) -> Result<Gauges, ApiError> {
-        let (state, now) = (self.catalog().state(), self.clock().now());
-        let differences = self.with_books(move |books| differences(books, now)).await?;
+    async fn billing_gauges(billing: &Billing) -> Result<Gauges, ApiError> {
+        let (state, now) = (billing.catalog().state(), billing.clock().now());
+        let differences = billing.meter().with_books(move |books| differences(books, now)).await?;
         let (mut priced, mut budgets) = (Vec::new(), Vec::new());
         for row in state.billing().organisations().filter(|row| !row.organisation.rate_card.is_empty()) {
             let id = row.organisation.id;
@@ -102,17 +102,17 @@ impl Gateway {
         let mut unpriced = 0;
         for some in priced.chunks(AT_ONCE) {
             let some = some.to_vec();
-            let count = self.with_books(move |books| {
+            let count = billing.meter().with_books(move |books| {
                 let drafts = some.iter().map(|id| meridian_invoice::draft(books, *id, Month::of(now)));
                 drafts.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
             });
             unpriced += count.await? as u64;
         }
-        Ok(Gauges { budgets: nearest(self.standings(budgets).await?), unpriced: Some(unpriced), differences })
+        Ok(Gauges { budgets: nearest(billing.standings(budgets).await?), unpriced: Some(unpriced), differences })
     }
 
-    fn show_billing(&self, gauges: Gauges) {
-        let metrics = self.metrics();
+    fn show_billing(billing: &Billing, gauges: Gauges) {
+        let metrics = billing.metrics();
         let both = gauges
             .budgets
             .into_iter()
@@ -123,7 +123,7 @@ impl Gateway {
         metrics.usage_unpriced_organisations.set(gauges.unpriced);
         metrics.usage_differences.set(gauges.differences);
     }
-}
+
 
 #[cfg(test)]
 mod tests {

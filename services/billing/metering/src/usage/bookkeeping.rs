@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// What it came to when the stream was last read to its end.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BooksPass {
+pub struct BooksPass {
     /// It began after so many were asked for.
     pub asked: u64,
     /// The last fact that the books have.
@@ -25,7 +25,7 @@ pub(crate) struct BooksPass {
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Bookkeeping {
+pub struct Bookkeeping {
     /// Empty until somebody needs them. One task writes them.
     pub books: Arc<RwLock<Books>>,
     /// How often a pass over the stream was asked for.

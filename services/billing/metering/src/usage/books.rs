@@ -11,9 +11,9 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::RwLock;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::gateway::bookkeeping::BooksPass;
-use crate::region::own_replicas::blocking;
+use crate::usage::meter::UsageMeter;
+use crate::usage::bookkeeping::BooksPass;
+use meridian_reads::own_replicas::blocking;
 use crate::usage::folding::out_of_order;
 use crate::usage::writing::{AGAIN, Metered, not_metered};
 
@@ -24,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// How often they are where nobody asks, so that the next caller has little to wait for.
 const UNASKED_EVERY: Duration = Duration::from_secs(10);
 
-impl Gateway {
+impl UsageMeter {
     /// Runs `f`, beside the runtime, on books that have all that the region holds, and all facts that this node's catalog knows.
     ///
     /// # Errors
@@ -165,8 +165,8 @@ impl Gateway {
 
     /// Fails at once where a read would wait for a holder: the other lanes, and the clerk, are not to wait with it.
     fn check_in_reach(&self, lane: Lane) -> Result<(), ApiError> {
-        let Some(shard) = self.shard_of(lane) else { return Ok(()) };
+        let Some(shard) = self.reads().shard_of(lane) else { return Ok(()) };
         let holders = self.region().holders(shard);
-        if holders.here || !holders.others.is_empty() { Ok(()) } else { Err(self.shard_unreachable(shard)) }
+        if holders.here || !holders.others.is_empty() { Ok(()) } else { Err(self.reads().shard_unreachable(shard)) }
     }
 }

@@ -13,14 +13,14 @@ use meridian_types::{LeaderEpoch, Partition, Seq, Timestamp};
 use meridian_wire::ApiError;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::publish::durability::FramePlace;
+use crate::usage::meter::UsageMeter;
+use meridian_gateway::publish::durability::FramePlace;
 use crate::usage::writing::{AGAIN, Metered, encoded, first_batch};
 
 /// Where that takes longer, frames are written twice, which does no harm.
 const APPLIED_WITHIN: Duration = Duration::from_secs(3);
 
-impl Gateway {
+impl UsageMeter {
     /// Whether this node seals its region's windows.
     pub(crate) fn is_clerk(&self) -> bool {
         self.bookkeeping().is_clerk.load(Ordering::Relaxed)
@@ -127,7 +127,7 @@ impl Gateway {
             } else if self.is_in_second_region(end) {
                 awaited = None;
                 if let Err(error) =
-                    self.propose_change(Change::Billing(BillingChange::Published { through })).await
+                    self.gateway().propose_change(Change::Billing(BillingChange::Published { through })).await
                 {
                     tracing::debug!(%error, "failed to remove published billing changes from the catalog");
                 }

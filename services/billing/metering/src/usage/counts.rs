@@ -11,9 +11,9 @@ use meridian_ledger::{Counts, Reporter};
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::gateway::Gateway;
-use crate::gateway::surroundings::Surroundings;
-use crate::gateway::tally::Tallied;
+use crate::usage::meter::UsageMeter;
+use meridian_reads::surroundings::Surroundings;
+use meridian_gateway::gateway::tally::Tallied;
 use crate::usage::kept_reports::KeptReports;
 use crate::usage::writing::{Metered, encoded};
 
@@ -28,7 +28,7 @@ fn counts_of(row: Tallied) -> Counts {
     Counts { tenant, stream, principal, ingress_bytes, doubtful_bytes, egress_bytes, requests }
 }
 
-impl Gateway {
+impl UsageMeter {
     /// Reports what is counted, until the last report is told.
     pub(super) async fn keep_counts(
         &self,
@@ -91,10 +91,10 @@ impl Gateway {
 
     /// Beside the runtime: there may be a row for each stream. Cancel safe.
     async fn take_tally(&self, reporter: &Arc<Mutex<Reporter>>) {
-        let (gateway, mut reporter) = (self.clone(), reporter.clone().lock_owned().await);
+        let (meter, mut reporter) = (self.clone(), reporter.clone().lock_owned().await);
         let take = move || {
-            let now = gateway.clock().now();
-            reporter.add(now, gateway.tally().take().into_iter().map(counts_of));
+            let now = meter.clock().now();
+            reporter.add(now, meter.gateway().tally().take().into_iter().map(counts_of));
         };
         // Or the node ends.
         let _ = tokio::task::spawn_blocking(take).await;
@@ -119,7 +119,7 @@ impl Gateway {
         &self,
         work: impl FnOnce(&dyn Surroundings) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let gateway = self.clone();
-        tokio::task::spawn_blocking(move || work(gateway.surroundings())).await.map_err(io::Error::other)?
+        let meter = self.clone();
+        tokio::task::spawn_blocking(move || work(meter.surroundings())).await.map_err(io::Error::other)?
     }
 }

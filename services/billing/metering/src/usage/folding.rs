@@ -5,10 +5,11 @@ use meridian_ledger::{Booked, Books};
 use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gateway::Gateway;
-use crate::region::lane_read::{LaneBatch, damaged};
-use crate::region::own_replicas::blocking;
+use crate::usage::meter::UsageMeter;
+use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::own_replicas::blocking;
 use crate::usage::writing::{AGAIN, Metered, not_metered};
+use meridian_reads::anywhere::read_anywhere;
 
 /// So much of a lane is read at once.
 const PART_BYTES: usize = 1 << 20;
@@ -43,7 +44,7 @@ impl LanePart {
     }
 }
 
-impl Gateway {
+impl UsageMeter {
     /// The next part of a lane, before `until`; none: the region has no more of it.
     ///
     /// # Errors
@@ -57,7 +58,7 @@ impl Gateway {
         if from >= until {
             return Ok(None);
         }
-        let (batches, end) = self.read_anywhere(lane, from, PART_BYTES).await?;
+        let (batches, end) = read_anywhere(self.reads(), lane, from, PART_BYTES).await?;
         let mut next = from;
         for batch in &batches {
             if batch.base > next {

@@ -9,7 +9,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::publish::durability::FramePlace;
+use meridian_gateway::publish::durability::FramePlace;
 use crate::usage::writing::first_batch;
 
 /// Of what this region has stored, so much is kept while no other one is heard. The oldest goes: it is lost only with the region's disks.

@@ -14,7 +14,7 @@ use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 use meridian_wire::v1;
 use tokio_util::sync::CancellationToken;
 
-use crate::gateway::Gateway;
+use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{Metered, encoded, first_batch};
 
 /// A shard in one leadership of this node.
@@ -116,7 +116,7 @@ fn rows_of(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<Lanes, ReadErro
     lanes.into_iter().map(row).filter_map(Result::transpose).collect()
 }
 
-impl Gateway {
+impl UsageMeter {
     /// Reads the shards that this node leads, until it stops. While the region cannot write, it takes no further reading. Gives those
     /// that are not written, with the last ones: or else what came just before the stop would be of the day of the next start.
     pub(super) async fn keep_readings(

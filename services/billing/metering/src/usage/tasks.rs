@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::gateway::Gateway;
+use crate::usage::meter::UsageMeter;
 use crate::usage::writing::Metered;
 
 /// How long a node that stops waits until its last report is written or saved.
 const FINISHED_WITHIN: Duration = Duration::from_secs(4);
 
-impl Gateway {
+impl UsageMeter {
     /// Meters from when the catalog says so, for as long as the node runs.
     pub async fn keep_metering(self) {
         let mut changed = self.catalog().changed();

@@ -11,8 +11,9 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
-use crate::gateway::Gateway;
-use crate::publish::durability::FramePlace;
+use crate::usage::meter::UsageMeter;
+use meridian_gateway::publish::durability::FramePlace;
+use meridian_gateway::own_events::publish_own;
 
 /// A batch has frames of so many bytes, or one.
 const BATCH_BYTES: usize = 512 << 10;
@@ -98,7 +99,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Gateway {
+impl UsageMeter {
     /// Writes frames as one batch.
     ///
     /// # Errors
@@ -110,7 +111,7 @@ impl Gateway {
     ) -> Result<FramePlace, ApiError> {
         let timestamp = self.clock().now();
         let event = |frame: &Bytes| Event { value: Some(frame.clone()), timestamp, ..Event::default() };
-        self.publish_own(&metered.stream, batch.iter().map(event).collect(), STORED_WITHIN).await
+        publish_own(self.gateway(), &metered.stream, batch.iter().map(event).collect(), STORED_WITHIN).await
     }
 
     /// The same, however long it takes. `waiting`: so many frames do meanwhile, with these.
@@ -152,9 +153,9 @@ impl Gateway {
         let Some(last) = last else { return Ok(()) };
         let lane = Metered::of(&self.catalog().state()).ok_or_else(not_metered)?.lane(home);
         let region = &self.me().region;
-        let why = match self.find_frame(lane, last).await? {
+        let why = match self.gateway().find_frame(lane, last).await? {
             Some((frame, _)) => {
-                self.until_in_regions(frame, 2, Instant::now() + COPIED_WITHIN).await;
+                self.gateway().until_in_regions(frame, 2, Instant::now() + COPIED_WITHIN).await;
                 if self.is_in_second_region(frame) {
                     return Ok(());
                 }

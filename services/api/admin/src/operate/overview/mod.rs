@@ -4,9 +4,9 @@
 //! Must never judge what it gathers: `world` does.
 
 mod far_regions;
-mod get_node;
-mod get_world;
+pub(crate) mod get_node;
+pub(crate) mod get_world;
 mod older_nodes;
-mod own_region;
-mod samples;
-pub(crate) mod world_server;
+pub(crate) mod own_region;
+pub mod samples;
+pub mod world_server;

@@ -8,17 +8,17 @@ use meridian_metadata::catalog::NodeRow;
 use meridian_wire::v1;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::gateway::Gateway;
+use crate::admin::Admin;
 use crate::operate::address_checks::connect_as_client;
 use crate::operate::node_proxy::causes;
-use crate::world::{RegionParts, gather};
+use meridian_overview::{RegionParts, gather};
 
 /// How long one may take.
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
 
-impl Gateway {
+
     /// What the nodes of an older region say together.
-    pub(super) async fn ask_older_region(&self, nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
+    pub(super) async fn ask_older_region(admin: &Admin, nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
         let asked = join_all(nodes.iter().map(|node| async {
             let (lag, topology) =
                 join(older_lag(&node.client_address), older_topology(&node.client_address)).await;
@@ -31,7 +31,7 @@ impl Gateway {
         let nodes = topology.nodes.into_iter().filter(|node| node.region == topology.region).collect();
         Ok(RegionParts::of_lag(region.unwrap_or_default(), lag, nodes).into_word())
     }
-}
+
 
 /// How far an older node's links are.
 pub(super) async fn older_lag(address: &str) -> Result<v1::GetLagResponse, String> {

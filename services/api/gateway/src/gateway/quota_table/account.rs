@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::allowance::Allowance;
 use super::limit::Limit;
 use crate::gateway::budgets::Budgets;
-use crate::transport::byte_budget::ByteBudget;
-use crate::transport::connections::Connection;
+use meridian_transport::byte_budget::ByteBudget;
+use meridian_transport::connections::Connection;
 
 /// Readers under a quota on egress hold together no more than one of so many parts of the node's budgets, however slow they are.
 const PARTS: u64 = 8;
@@ -21,13 +21,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Parts of [`Budgets::delivery`] and [`Budgets::opened`].
 #[derive(Clone)]
-pub(crate) struct ReaderBudgets {
+pub struct ReaderBudgets {
     pub delivery: Arc<ByteBudget>,
     pub opened: Arc<ByteBudget>,
 }
 
 /// A tenant's or a principal's quota.
-pub(crate) struct Account {
+pub struct Account {
     /// Whose: `tenant:NAME`, or a principal.
     pub subject: String,
     allowances: Vec<Arc<Allowance>>,
@@ -67,7 +67,7 @@ impl Account {
 }
 
 /// The quotas that hold for somebody now: its tenant's, and its own. Mostly there are none, and then no clock is read.
-pub(crate) struct Payer {
+pub struct Payer {
     accounts: [Option<Arc<Account>>; 2],
     began: Instant,
 }
@@ -155,7 +155,7 @@ impl Payer {
 }
 
 /// Somebody waits until what was taken before is paid for. It has taken nothing itself, so to give up costs nothing.
-pub(crate) struct Turn {
+pub struct Turn {
     allowance: Arc<Allowance>,
     mark: Mark,
     began: Instant,
@@ -164,7 +164,7 @@ pub(crate) struct Turn {
 
 /// How far a [`Turn`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TurnIs {
+pub enum TurnIs {
     /// Go on.
     Come,
     /// The limit has changed: take another.

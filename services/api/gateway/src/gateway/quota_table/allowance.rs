@@ -45,14 +45,14 @@ struct Seen {
 
 /// How a limit stands in the region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub struct Standing {
     /// None: it is not known.
     pub used: Option<u64>,
     pub is_reached: bool,
 }
 
 /// The region at a look.
-pub(crate) struct Around<'a> {
+pub struct Around<'a> {
     /// What other nodes have told of this limit, by rising id.
     pub others: &'a [&'a v1::QuotaDemand],
     /// How many of those come before this node.
@@ -62,7 +62,7 @@ pub(crate) struct Around<'a> {
 }
 
 /// What a look has found.
-pub(crate) struct Looked {
+pub struct Looked {
     /// What the other nodes are to know; none: nothing is used here.
     pub demand: Option<v1::QuotaDemand>,
     pub limited: u64,
@@ -70,7 +70,7 @@ pub(crate) struct Looked {
 }
 
 /// See the module.
-pub(crate) struct Allowance {
+pub struct Allowance {
     /// Whose: `tenant:NAME`, or a principal.
     pub subject: String,
     pub which: Limit,

@@ -4,7 +4,7 @@ use meridian_wire::v1;
 
 /// See the module. Its number is that of its field in [`v1::Quota`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Limit {
+pub enum Limit {
     Ingress = 3,
     Egress = 4,
     Requests = 5,
@@ -14,9 +14,9 @@ pub(crate) enum Limit {
 }
 
 /// The rates that a publish waits for.
-pub(crate) const PUBLISHING: &[Limit] = &[Limit::Ingress, Limit::Requests];
+pub const PUBLISHING: &[Limit] = &[Limit::Ingress, Limit::Requests];
 /// Those that a request for events waits for.
-pub(crate) const FETCHING: &[Limit] = &[Limit::Egress, Limit::Requests];
+pub const FETCHING: &[Limit] = &[Limit::Egress, Limit::Requests];
 
 impl Limit {
     pub const ALL: [Self; 6] =

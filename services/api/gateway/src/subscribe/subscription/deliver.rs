@@ -15,17 +15,18 @@ use v1::subscribe_response::Response as Out;
 use super::learn::KnownKeys;
 use super::{End, Subscription, signed};
 use crate::gateway::quota_table::limit::Limit;
-use crate::region::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
-use crate::region::peers::PeerError;
-use crate::region::read_source::ReadSource;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
+use meridian_reads::peers::PeerError;
+use meridian_reads::read_source::ReadSource;
 use crate::subscribe::delivered::Delivered;
 use crate::subscribe::delivery_format::{self, ANSWER_OVERHEAD, Parts};
 use crate::subscribe::far_lanes::Missing;
 use crate::subscribe::packing::Answers;
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
 use crate::subscribe::time_filter::Selected;
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::response_stream::ResponseStream;
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::response_stream::ResponseStream;
+use crate::quotas::counting::count_read;
 
 /// Why offsets have no events.
 const NOT_KEPT: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
@@ -226,7 +227,7 @@ impl Subscription {
         self.gateway.metrics().delivered_events.inc_by(events);
         self.gateway.metrics().delivered_bytes.inc_by(bytes);
         self.gateway.stream_counts().of(lane.stream).delivered(events, bytes);
-        self.gateway.count_read((self.row.tenant, lane.stream), bytes, 0);
+        count_read(&self.gateway, (self.row.tenant, lane.stream), bytes, 0);
     }
 
     async fn pack(&mut self, out: &ResponseStream<Answers>, part: delivery_format::Part) -> Result<(), End> {
@@ -299,9 +300,9 @@ impl Subscription {
         let limit = self.merge_read_limit(lane, limit);
         let read = || async move {
             match source {
-                ReadSource::At(node) => gateway.peers().read_lane(node, lane, from, limit as u64).await,
+                ReadSource::At(node) => gateway.reads().peers().read_lane(node, lane, from, limit as u64).await,
                 ReadSource::Here | ReadSource::Nowhere => {
-                    gateway.read_here(lane, from, limit).await.map_err(PeerError::Refused)
+                    gateway.reads().read_here(lane, from, limit).await.map_err(PeerError::Refused)
                 }
             }
         };
@@ -377,14 +378,14 @@ impl Subscription {
         let (gateway, lane, stream) = (&self.gateway.clone(), due.lane, self.stream);
         if self.far.must_ask(Instant::now()) {
             let shards = self.plan.shards().into_iter().collect();
-            let held = self.while_alive(out, gateway.held_elsewhere(stream, &shards, None)).await?;
+            let held = self.while_alive(out, gateway.reads().held_elsewhere(stream, &shards, None)).await?;
             self.far.know(held, Instant::now());
         }
-        let from = due.from.max(gateway.first_untrimmed(lane));
+        let from = due.from.max(gateway.reads().first_untrimmed(lane));
         let (budget, limit) = self.read_at_once();
         let limit = self.merge_read_limit(lane, limit);
         while let Some(holder) = self.far.holder(lane, from, missing).cloned() {
-            let read = || gateway.peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
+            let read = || gateway.reads().peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
             match self.while_alive(out, read_with_room(&budget, limit, read)).await? {
                 Ok((mut batches, _, room)) => {
                     // The rest is read here.

@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 use super::{End, Subscription};
 use crate::gateway::Gateway;
-use crate::region::extents::Extent;
-use crate::region::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
+use meridian_reads::extents::Extent;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
 use crate::subscribe::awaited_repairs::AwaitedRepairs;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::packing::Answers;
-use crate::transport::byte_budget::BytePermit;
-use crate::transport::response_stream::ResponseStream;
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::response_stream::ResponseStream;
 
 /// How long a region may lack events that the reader got in another one.
 const LACKS_AT_MOST: Duration = Duration::from_secs(10);
@@ -114,7 +114,7 @@ impl Learner {
         for extent in self.held(&begins).await? {
             let Extent { lane, start, end, .. } = extent;
             let noted = begins.next(lane.origin, lane.partition).max(start);
-            self.note(lane, noted, self.gateway.held_up_at(&extent).unwrap_or(end)).await?;
+            self.note(lane, noted, self.gateway.reads().held_up_at(&extent).unwrap_or(end)).await?;
             had.push(Had { lane, start, noted });
         }
         Ok(had)
@@ -137,8 +137,8 @@ impl Learner {
         loop {
             // Of a stream that was deleted the subscription tells next.
             let Some(row) = self.gateway.row_to_read(begins.stream, false) else { return Ok(Vec::new()) };
-            let shards = self.gateway.shards_of_stream(&row);
-            let extents = match self.gateway.extents(row.id, shards, None).await {
+            let shards = self.gateway.reads().shards_of_stream(&row);
+            let extents = match self.gateway.reads().extents(row.id, shards, None).await {
                 Err(error) if error.reason == Reason::ShardUnreachable => {
                     // It is waited for, as by all readers.
                     since = Instant::now();
@@ -225,14 +225,14 @@ impl Learner {
         let limit = gateway.config().subscriber_buffer_bytes;
         let unknown =
             || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-        let shard = gateway.shard_of(lane).ok_or_else(unknown)?;
+        let shard = gateway.reads().shard_of(lane).ok_or_else(unknown)?;
         read_with_room(&gateway.budgets().delivery, limit, || async move {
-            let here = |_| gateway.read_here(lane, from, limit);
+            let here = |_| gateway.reads().read_here(lane, from, limit);
             let there = |node, _| async move {
-                Ok((gateway.peers().read_lane(node, lane, from, limit as u64).await?, BTreeSet::new()))
+                Ok((gateway.reads().peers().read_lane(node, lane, from, limit as u64).await?, BTreeSet::new()))
             };
-            let read = gateway.gather_all([shard], here, there).await?;
-            read.into_iter().next().map(committed).ok_or_else(|| gateway.shard_unreachable(shard))
+            let read = gateway.reads().gather_all([shard], here, there).await?;
+            read.into_iter().next().map(committed).ok_or_else(|| gateway.reads().shard_unreachable(shard))
         })
         .await
     }

@@ -14,12 +14,12 @@ use tokio::time::Instant;
 
 use super::{Order, Subscription};
 use crate::gateway::Gateway;
-use crate::gateway::origin_ends_cache::{OriginEnds, SharedEnds};
-use crate::region::lane_read::LaneBatch;
-use crate::region::lane_watch::GrowthWatch;
+use meridian_reads::origin_ends_cache::{OriginEnds, SharedEnds};
+use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::lane_watch::GrowthWatch;
 use crate::subscribe::lane_merge::LaneMerge;
 use crate::subscribe::read_plan::{DueRead, ReadPlan};
-use crate::transport::byte_budget::BytePermit;
+use meridian_transport::byte_budget::BytePermit;
 
 /// The lanes of a family share this many bytes per read while they wait for each other.
 const FAMILY_READ_BYTES: usize = 256 * 1024;
@@ -75,11 +75,11 @@ impl Subscription {
         let merged = if merge.bounds.order == Order::ByKey { origins } else { mirrored.as_slice() };
         merge.lanes.follow(row.id, merged, row.settings.partitions, &row.grown_from);
         for origin in mirrored {
-            if self.is_deleted || !gateway.is_written(Lane { origin, ..Lane::default() }) {
+            if self.is_deleted || !gateway.reads().is_written(Lane { origin, ..Lane::default() }) {
                 merge.bounds.mirrors.remove(&origin);
                 continue;
             }
-            let shared = gateway.origin_ends().get(row.id, origin);
+            let shared = gateway.reads().origin_ends().get(row.id, origin);
             merge.bounds.mirrors.insert(origin, Mirror { ends: shared.latest(), shared });
         }
         self.retry_held();
@@ -114,7 +114,7 @@ impl Subscription {
             && let Some(held) = merge.lanes.held_at(lane)
             && shared.request(ends, held, &self.woken, Instant::now())
         {
-            self.gateway.spawn_origin_lookups(lane.stream, lane.origin, shared.clone());
+            self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared.clone());
         }
     }
 
@@ -236,8 +236,8 @@ impl Subscription {
 
 /// The HLC of a lane's first retained batch; none: it has none, or cannot be reached.
 async fn first_stored(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
-    let shard = gateway.shard_of(lane)?;
-    let extents = gateway.extents(lane.stream, [shard], None).await.ok()?;
+    let shard = gateway.reads().shard_of(lane)?;
+    let extents = gateway.reads().extents(lane.stream, [shard], None).await.ok()?;
     let start = extents.iter().find(|extent| extent.lane == lane)?.start;
     let (_, hlc) = gateway.find_frame(lane, start).await.ok()??;
     Some(hlc)

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::Subscription;
 use crate::gateway::quota_table::account::{Payer, TurnIs};
 use crate::gateway::quota_table::limit::Limit;
-use crate::transport::byte_budget::ByteBudget;
+use meridian_transport::byte_budget::ByteBudget;
 
 /// It reads no more at once than one of so many parts of what it may in a second, so that others of its tenant get their turns.
 const READS_A_SECOND: u64 = 4;

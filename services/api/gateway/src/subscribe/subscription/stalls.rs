@@ -4,8 +4,11 @@ use meridian_types::Lane;
 use meridian_wire::v1;
 use meridian_wire::v1::stalled_transaction::State;
 
+use crate::gateway::Gateway;
 use super::Subscription;
-use crate::world::STALLED_AFTER;
+use meridian_overview::STALLED_AFTER;
+use meridian_metadata::placement::Skip;
+use meridian_types::Offset;
 
 /// The most transactions that a mark names.
 const MARK_LIMIT: usize = 100;
@@ -13,27 +16,83 @@ const MARK_LIMIT: usize = 100;
 impl Subscription {
     /// The transactions that block this reader and whose origin is unreachable.
     pub(super) fn stalled_now(&self) -> Vec<v1::StalledTransaction> {
-        let (gateway, notes) = (&self.gateway, self.gateway.world_notes());
+        let (gateway, notes) = (&self.gateway, self.gateway.reads().world_notes());
         let stalled = self.plan.blocked().filter(|(lane, offset, hlc)| {
             // Recent ones may still end through a relay. The origin's clock may be ahead.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
             let is_unreachable = notes.stalls.lock().is_unreachable(lane.origin.region, notes.now());
             is_unreachable
                 && u128::from(age_ms) >= STALLED_AFTER.as_millis()
-                && *offset >= gateway.skipped_before(*lane)
+                && *offset >= gateway.reads().skipped_before(*lane)
         });
         let rows =
-            stalled.map(|(lane, offset, _)| gateway.describe_transaction(lane, offset, State::Stalled));
+            stalled.map(|(lane, offset, _)| describe_transaction(gateway, lane, offset, State::Stalled));
         rows.take(MARK_LIMIT).collect()
     }
 
     /// A skip appends nothing to a lane, so nothing else wakes its readers.
     pub(super) fn resume_skipped(&mut self) {
         let skipped =
-            self.plan.blocked().filter(|(lane, offset, _)| *offset < self.gateway.skipped_before(*lane));
+            self.plan.blocked().filter(|(lane, offset, _)| *offset < self.gateway.reads().skipped_before(*lane));
         let lanes: Vec<Lane> = skipped.map(|(lane, ..)| lane).collect();
         for lane in lanes {
             self.plan.again(lane);
         }
     }
 }
+
+
+
+    /// Names a transaction, and says what its state means for readers.
+    pub fn describe_transaction(
+        gateway: &Gateway,
+        lane: Lane,
+        first: Offset,
+        state: State,
+    ) -> v1::StalledTransaction {
+        let catalog = gateway.catalog().state();
+        let origin = catalog.region(lane.origin.region).map(|row| row.name.to_string()).unwrap_or_default();
+        let stream = catalog.stream(lane.stream).and_then(|row| {
+            let tenant = catalog.tenant(row.tenant)?.name.to_string();
+            Some(v1::StreamRef { tenant, stream: row.name.to_string() })
+        });
+        let (name, home) = (stream.as_ref().map_or("?", |named| named.stream.as_str()), &gateway.me().region);
+        let tenant = stream.as_ref().map_or("?", |named| named.tenant.as_str());
+        let effect = match state {
+            State::Stalled | State::Unspecified => format!(
+                "is open and region {origin} is unreachable. Readers cannot receive the partition's \
+                 later events from {origin}. Wait until the region is back, or run `meridian transaction \
+                 skip {name} --tenant {tenant} --region {home}`"
+            ),
+            State::Skipped => "was skipped and its outcome is unknown: readers get a gap".to_owned(),
+            State::Committed => {
+                "was committed after it was skipped; to get the transaction's events, consume again from \
+                 that offset".to_owned()
+            }
+        };
+        let message = format!(
+            "the transaction at offset {first} of stream {name}, partition {} from {origin}, {effect}",
+            lane.partition
+        );
+        v1::StalledTransaction {
+            lane: Some(lane.into()),
+            stream,
+            origin_region: origin,
+            state: state.into(),
+            first: first.0,
+            message,
+            ..v1::StalledTransaction::default()
+        }
+    }
+
+
+    pub fn describe_skip(gateway: &Gateway, skip: &Skip) -> v1::StalledTransaction {
+        let (state, since) =
+            skip.committed_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
+        v1::StalledTransaction {
+            producer_id: skip.producer.0,
+            next: skip.next.0,
+            age_ms: gateway.clock().now().0.saturating_sub(since.0),
+            ..describe_transaction(gateway, skip.lane, skip.first, state)
+        }
+    }

@@ -1,0 +1,71 @@
+//! The state of the administrative services. Their methods are in the files of their subjects.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use meridian_gateway::Gateway;
+use meridian_reads::context::NodeContext;
+use meridian_reads::reads::Reads;
+use meridian_groups::manager::GroupManager;
+use meridian_metering::billing::state::Billing;
+
+use crate::gap_holders::GapHolders;
+use crate::unreached_addresses::UnreachedAddresses;
+
+#[derive(Default)]
+struct State {
+    gap_holders: GapHolders,
+    addresses: UnreachedAddresses,
+}
+
+/// Manages streams, nodes and shards, and reports the state of the cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct Admin {
+    groups: GroupManager,
+    billing: Billing,
+    state: Arc<State>,
+}
+
+impl Admin {
+    pub fn new(groups: GroupManager, billing: Billing) -> Self {
+        Self { groups, billing, state: Arc::default() }
+    }
+
+    /// Returns the same service, acting for the caller of `gateway`.
+    pub fn with_gateway(&self, gateway: Gateway) -> Self {
+        let billing = self.billing.with_gateway(gateway.clone());
+        Self { groups: self.groups.with_gateway(gateway), billing, state: self.state.clone() }
+    }
+
+    pub fn gateway(&self) -> &Gateway {
+        self.groups.gateway()
+    }
+
+    pub fn reads(&self) -> &Reads {
+        self.gateway().reads()
+    }
+
+    pub fn billing(&self) -> &Billing {
+        &self.billing
+    }
+
+    pub fn groups(&self) -> &GroupManager {
+        &self.groups
+    }
+
+    pub fn gap_holders(&self) -> &GapHolders {
+        &self.state.gap_holders
+    }
+
+    pub fn addresses(&self) -> &UnreachedAddresses {
+        &self.state.addresses
+    }
+}
+
+impl Deref for Admin {
+    type Target = NodeContext;
+
+    fn deref(&self) -> &NodeContext {
+        self.gateway()
+    }
+}

@@ -1,0 +1,77 @@
+//! The state of the group service. Its methods are in the files of their subjects.
+
+use std::ops::Deref;
+
+use meridian_gateway::Gateway;
+use meridian_reads::context::NodeContext;
+use meridian_reads::reads::Reads;
+use meridian_reads::erased_arc::ErasedArc;
+
+use crate::runtime::coordinator::Coordinators;
+use crate::runtime::last_stored::LastStored;
+use crate::runtime::outlooks::Outlooks;
+use crate::transaction_log::TransactionLog;
+
+struct State {
+    coordinators: Coordinators,
+    outlooks: Outlooks,
+    transaction_log: TransactionLog,
+}
+
+/// Coordinates the groups, queues and transactions of this node, and forwards requests for the others. Cheap to clone.
+#[derive(Clone)]
+pub struct GroupManager {
+    gateway: Gateway,
+    state: ErasedArc<State>,
+}
+
+impl GroupManager {
+    /// `max_bytes` limits the memory of all groups and queues that this node coordinates.
+    pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
+        let last_stored = LastStored::new(gateway.host().clone(), gateway.catalog().clone());
+        let state = State {
+            coordinators: Coordinators::new(gateway.shared_clock(), last_stored, max_bytes),
+            outlooks: Outlooks::default(),
+            transaction_log: TransactionLog::default(),
+        };
+        Self { gateway, state: ErasedArc::new(state) }
+    }
+
+    /// See [`Gateway::as_node`].
+    pub fn as_node(&self) -> Self {
+        self.with_gateway(self.gateway.as_node())
+    }
+
+    /// Returns the same service, acting for the caller of `gateway`.
+    pub fn with_gateway(&self, gateway: Gateway) -> Self {
+        Self { gateway, state: self.state.clone() }
+    }
+
+    pub fn gateway(&self) -> &Gateway {
+        &self.gateway
+    }
+
+    pub fn reads(&self) -> &Reads {
+        self.gateway().reads()
+    }
+
+    pub fn coordinators(&self) -> &Coordinators {
+        &self.state.coordinators
+    }
+
+    pub fn group_outlooks(&self) -> &Outlooks {
+        &self.state.outlooks
+    }
+
+    pub fn transaction_log(&self) -> &TransactionLog {
+        &self.state.transaction_log
+    }
+}
+
+impl Deref for GroupManager {
+    type Target = NodeContext;
+
+    fn deref(&self) -> &NodeContext {
+        self.gateway()
+    }
+}

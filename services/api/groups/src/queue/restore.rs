@@ -1,0 +1,55 @@
+//! Restores the progress of a queue from a backup.
+
+use std::ops::Range;
+
+use meridian_coordination::queue::jobs::Place;
+use meridian_types::{Lane, Offset};
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::desk::Desk;
+use crate::refusals::invalid;
+
+impl Desk {
+    /// Applies a RestoreQueue request at the queue's coordinator.
+    pub async fn restore(
+        &self,
+        request: &v1::RestoreQueueRequest,
+    ) -> Result<v1::RestoreQueueResponse, ApiError> {
+        if self.coordinator.memory.is_full() {
+            return Err(self.coordinator.memory.full());
+        }
+        let mut done: Vec<(Lane, Range<u64>)> = Vec::new();
+        for range in &request.done {
+            done.push((self.known_lane(&range.lane.unwrap_or_default())?, range.first..range.next));
+        }
+        let mut jobs = Vec::new();
+        for job in &request.jobs {
+            let lane = v1::Lane { stream_id: self.id.stream.0, partition: job.partition, origin: job.origin };
+            jobs.push((Place { lane: self.known_lane(&lane)?, offset: Offset(job.offset) }, job.clone()));
+        }
+        let (repeated, ticket) = self.change(|work, now| {
+            let is_unused = !work.is_read && work.queue.workers().is_empty();
+            is_unused.then(|| work.queue.restore(&done, &jobs, now))
+        })?;
+        let repeated = repeated.ok_or_else(|| {
+            let message =
+                format!("queue {} has active workers: stop them before you restore the queue", self.id.name);
+            ApiError::new(Reason::GroupInUse, message)
+        })?;
+        self.begin(false)?;
+        self.cell.due.notify_one();
+        self.until_kept(ticket).await?;
+        Ok(v1::RestoreQueueResponse { repeated })
+    }
+
+    fn known_lane(&self, lane: &v1::Lane) -> Result<Lane, ApiError> {
+        let (lane, state) = (Lane::try_from(lane)?, self.manager.catalog().state());
+        let has_partition =
+            state.stream(self.id.stream).is_some_and(|row| lane.partition.0 < row.settings.partitions);
+        let has_origin = state.regions().any(|region| region.origins().any(|origin| origin == lane.origin));
+        if lane.stream == self.id.stream && has_partition && has_origin {
+            return Ok(lane);
+        }
+        Err(invalid(format!("lane {lane} does not belong to the stream of queue {}", self.id.name)))
+    }
+}

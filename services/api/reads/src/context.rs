@@ -1,0 +1,180 @@
+//! The node's components and readiness, which every API service needs.
+//!
+//! Each service dereferences to the [`NodeContext`]. Its other dependencies are explicit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use meridian_batch::{MaybeTraces, Traces};
+use meridian_metadata::{CatalogHandle, PeerChannels};
+use meridian_mirror::{DurableBoard, Links, Neighbours as _, NodeIdentity};
+use meridian_region::Region;
+use meridian_shard::ShardHost;
+use meridian_transport::metrics::{Metrics, NodeLabel};
+use meridian_types::{Clock, ShardId};
+use meridian_wire::{ApiError, Reason};
+use tokio::sync::watch;
+
+use crate::erased_arc::ErasedArc;
+use crate::surroundings::Surroundings;
+
+/// The components that the node starts before its API services.
+pub struct NodeComponents {
+    pub me: NodeIdentity,
+    pub catalog: CatalogHandle,
+    pub host: Arc<ShardHost>,
+    /// Inbound links from other regions.
+    pub links: Arc<Links>,
+    pub region: Region,
+    /// Channels to the peer listeners of all nodes in the cluster.
+    pub channels: Arc<dyn PeerChannels>,
+    /// Tracks how much of this region's data other regions have stored.
+    pub board: Arc<DurableBoard>,
+    pub clock: Arc<dyn Clock>,
+    pub metrics: Arc<Metrics>,
+    pub traces: MaybeTraces,
+    pub surroundings: Arc<dyn Surroundings>,
+}
+
+struct Inner {
+    components: NodeComponents,
+    ready: AtomicBool,
+    readable: AtomicBool,
+    draining: watch::Sender<bool>,
+}
+
+/// Shared handle to the node's components and readiness. Cheap to clone.
+#[derive(Clone)]
+pub struct NodeContext(ErasedArc<Inner>);
+
+impl NodeContext {
+    /// Requests fail with NOT_READY until [`NodeContext::set_ready`], and reads until [`NodeContext::set_readable`].
+    pub fn new(components: NodeComponents) -> Self {
+        let label = NodeLabel { region: components.me.region.to_string(), node: components.me.node.0 };
+        components.metrics.node_info.get_or_create(&label).set(1);
+        Self(ErasedArc::new(Inner {
+            components,
+            ready: AtomicBool::new(false),
+            readable: AtomicBool::new(false),
+            draining: watch::Sender::new(false),
+        }))
+    }
+
+    /// The node has recovered, is part of its cluster, and leads its shards.
+    pub fn set_ready(&self) {
+        self.0.ready.store(true, Ordering::Release);
+    }
+
+    /// The node has recovered, but does not find its shards' leaders: it serves reads of what it holds, which is
+    /// committed, and refuses publishes. It never tells readers that they have caught up, and does not answer where a
+    /// lane ends or a time begins.
+    pub fn set_readable(&self) {
+        self.0.readable.store(true, Ordering::Release);
+    }
+
+    /// Refuses new requests from now on; open ones are answered.
+    pub fn drain(&self) {
+        self.0.draining.send_replace(true);
+    }
+
+    /// Whether requests are taken.
+    pub fn is_ready(&self) -> bool {
+        self.0.ready.load(Ordering::Acquire) && !self.is_draining()
+    }
+
+    pub fn is_draining(&self) -> bool {
+        *self.0.draining.borrow()
+    }
+
+    /// Resolves when the node begins to stop.
+    pub async fn until_draining(&self) {
+        // It cannot fail: the sender lives as long as this.
+        let _ = self.0.draining.subscribe().wait_for(|draining| *draining).await;
+    }
+
+    pub fn check_ready(&self) -> Result<(), ApiError> {
+        if self.is_ready() { Ok(()) } else { Err(self.not_ready()) }
+    }
+
+    /// Checks that reads are served.
+    ///
+    /// # Errors
+    /// NOT_READY: the node is stopping, or has just started.
+    pub fn check_readable(&self) -> Result<(), ApiError> {
+        let is_readable = self.is_ready() || self.reads_alone();
+        if is_readable { Ok(()) } else { Err(self.not_ready()) }
+    }
+
+    /// Whether reads are served and publishes are not.
+    fn reads_alone(&self) -> bool {
+        self.0.readable.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
+    }
+
+    /// The error while the node starts or stops.
+    pub fn not_ready(&self) -> ApiError {
+        let message = if self.is_draining() {
+            "this node is stopping; try again, or use another node"
+        } else if self.reads_alone() {
+            "this node cannot find its shard leaders, or is still catching up. The node rejects writes, \
+             and serves only reads from the start or from a cursor. Try again, or use another node. For \
+             this node to recover, a majority of the region's nodes must be running and connected"
+        } else {
+            "this node is starting; try again, or use another node"
+        };
+        ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
+    }
+
+    /// Whether all replicas of a shard are on other nodes of the region.
+    pub fn is_placed_elsewhere(&self, shard: ShardId) -> bool {
+        self.region().is_placed_elsewhere(shard)
+    }
+
+    pub fn me(&self) -> &NodeIdentity {
+        &self.0.components.me
+    }
+
+    pub fn catalog(&self) -> &CatalogHandle {
+        &self.0.components.catalog
+    }
+
+    pub fn host(&self) -> &Arc<ShardHost> {
+        &self.0.components.host
+    }
+
+    pub fn links(&self) -> &Links {
+        &self.0.components.links
+    }
+
+    pub fn region(&self) -> &Region {
+        &self.0.components.region
+    }
+
+    pub fn channels(&self) -> &dyn PeerChannels {
+        &*self.0.components.channels
+    }
+
+    pub fn board(&self) -> &DurableBoard {
+        &self.0.components.board
+    }
+
+    pub fn shared_clock(&self) -> Arc<dyn Clock> {
+        self.0.components.clock.clone()
+    }
+
+    pub fn clock(&self) -> &dyn Clock {
+        &*self.0.components.clock
+    }
+
+    pub fn surroundings(&self) -> &dyn Surroundings {
+        &*self.0.components.surroundings
+    }
+
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.0.components.metrics
+    }
+
+    pub fn traces(&self) -> Option<&Arc<dyn Traces>> {
+        self.0.components.traces.as_ref()
+    }
+}

@@ -1,0 +1,58 @@
+//! Timestamp and producer lookups in a lane, answered by any node of the region that stores it.
+
+use std::collections::BTreeSet;
+
+use meridian_reads::lane_index::lane_index_here;
+use meridian_types::{Lane, Offset, Timestamp};
+use meridian_wire::{ApiError, v1};
+
+use crate::guest::Guest;
+
+impl Guest {
+    /// A lower bound for the first batch with a timestamp of at least `time`, or without `time` for the batch with the highest
+    /// timestamp. It is exact unless such a batch was dropped. None: there never was one.
+    ///
+    /// # Errors
+    /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, SHARD_UNREACHABLE, DAMAGED.
+    pub async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+        let request = v1::ReadLaneIndexRequest { time_ms: time.map(|time| time.0), ..Default::default() };
+        Ok(self.lane_index(lane, request).await?.at.map(Offset))
+    }
+
+    /// The idempotent and transactional producers of a lane, for a guest that may publish to it or read it.
+    ///
+    /// # Errors
+    /// As [`Guest::offset_at`].
+    pub async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
+        if !self.may_publish(lane.stream) {
+            self.0.reads.stream(lane.stream).map_err(|error| self.0.reads.refused(error))?;
+        }
+        let request = v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
+        Ok(self.lane_index(lane, request).await?.producers)
+    }
+
+    async fn lane_index(
+        &self,
+        lane: Lane,
+        request: v1::ReadLaneIndexRequest,
+    ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
+        let request = &request;
+        let found = async {
+            let gateway = self.0.looks.begin()?;
+            let reads = gateway.reads();
+            self.0.looks.stream(lane.stream)?;
+            reads.check_ready()?;
+            let shard = reads.shard_of(lane).ok_or_else(|| reads.not_ready())?;
+            let here = |_| lane_index_here(reads, lane, request);
+            let there = |node, _| async move {
+                Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))
+            };
+            reads
+                .gather_all([shard], here, there)
+                .await?
+                .pop()
+                .ok_or_else(|| reads.shard_unreachable(shard))
+        };
+        found.await.map_err(|error| self.0.looks.refused(error))
+    }
+}

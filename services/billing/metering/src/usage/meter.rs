@@ -1,0 +1,49 @@
+//! The state of the metering service. Its methods are in the files of their subjects.
+
+use std::ops::Deref;
+
+use meridian_gateway::Gateway;
+use meridian_reads::context::NodeContext;
+use meridian_reads::reads::Reads;
+use meridian_reads::erased_arc::ErasedArc;
+
+use super::bookkeeping::Bookkeeping;
+
+
+/// Writes this node's usage to `system/usage`, and reads that stream into the ledger. Cheap to clone.
+#[derive(Clone)]
+pub struct UsageMeter {
+    gateway: Gateway,
+    bookkeeping: ErasedArc<Bookkeeping>,
+}
+
+impl UsageMeter {
+    pub fn new(gateway: Gateway) -> Self {
+        Self { gateway, bookkeeping: ErasedArc::new(Bookkeeping::default()) }
+    }
+
+    /// Returns the same service, acting for the caller of `gateway`.
+    pub fn with_gateway(&self, gateway: Gateway) -> Self {
+        Self { gateway, bookkeeping: self.bookkeeping.clone() }
+    }
+
+    pub fn gateway(&self) -> &Gateway {
+        &self.gateway
+    }
+
+    pub fn reads(&self) -> &Reads {
+        self.gateway().reads()
+    }
+
+    pub fn bookkeeping(&self) -> &Bookkeeping {
+        &self.bookkeeping
+    }
+}
+
+impl Deref for UsageMeter {
+    type Target = NodeContext;
+
+    fn deref(&self) -> &NodeContext {
+        self.gateway()
+    }
+}

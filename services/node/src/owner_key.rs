@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use meridian_access::{ApiKey, KeyId, PrincipalName};
-use meridian_files::{Readers, replace};
 use meridian_admin::access::access_service::make_owner;
+use meridian_files::{Readers, replace};
 use meridian_gateway::Gateway;
 
 use crate::config::NodeConfig;

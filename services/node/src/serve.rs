@@ -21,17 +21,17 @@ mod waiting;
 
 use std::sync::{Arc, OnceLock};
 
+use meridian_admin::admin::Admin;
 use meridian_batch::MaybeTraces;
 use meridian_gateway::browser_calls::BrowserCalls;
-use meridian_admin::admin::Admin;
-use meridian_transport::metrics::Metrics;
-use meridian_transport::connections::REFUSED_AT_ONCE;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::{DurableBoard, NodeIdentity, Vetting};
 use meridian_region::{Agent, FoundingError, Region, until_restored};
 use meridian_shard::ShardHost;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
+use meridian_transport::connections::REFUSED_AT_ONCE;
+use meridian_transport::metrics::Metrics;
 use meridian_types::{Clock, Incarnation, Origin, SystemClock, Timestamp};
 use parking_lot::RwLock;
 use tokio::task::{JoinError, JoinSet};

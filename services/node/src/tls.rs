@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SetCounter as _};
 use meridian_tls::{Audience, ClientTls, NodeName, ServerTls, TlsError, TlsFiles};
+use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SetCounter as _};
 use meridian_types::ClusterUuid;
 use meridian_wire::v1;
 

@@ -4,10 +4,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use meridian_gateway::Gateway;
-use meridian_reads::context::NodeContext;
-use meridian_reads::reads::Reads;
 use meridian_groups::manager::GroupManager;
 use meridian_metering::billing::state::Billing;
+use meridian_reads::context::NodeContext;
+use meridian_reads::reads::Reads;
 
 use crate::gap_holders::GapHolders;
 use crate::unreached_addresses::UnreachedAddresses;

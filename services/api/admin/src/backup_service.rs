@@ -1,15 +1,14 @@
 //! The RPCs of BackupService.
 
-
 use meridian_wire::{ApiError, v1};
 use tonic::{Request, Response, Status};
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use meridian_groups::group_service::{Groups, Named, unexpected};
-use meridian_groups::refusals::invalid;
 use crate::admin::Admin;
 use meridian_groups::export::export_group;
+use meridian_groups::group_service::{Groups, Named, unexpected};
+use meridian_groups::refusals::invalid;
 
 /// Limits of one RestoreQueue request, which is applied under the queue's lock.
 const MAX_DONE_EVENTS: u64 = 1 << 20;
@@ -47,10 +46,6 @@ impl Backups {
         }
     }
 }
-
-
-
-
 
 #[tonic::async_trait]
 impl v1::backup_service_server::BackupService for Backups {

@@ -21,57 +21,56 @@ fn answer(read: Digested, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesRespo
     v1::DigestLanesResponse { events: read.events, bytes: read.bytes, digests }
 }
 
-    /// Streams the progress of some work, and then its result. The work ends when the client goes.
-    pub(crate) fn tell_digests(
-        admin: &Admin,
-        tally: Arc<DigestProgress>,
-        work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>> + Send + 'static,
-    ) -> DigestAnswers {
-        let (answers, queued) = mpsc::channel(1);
-        let admin = admin.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = answers.closed() => {}
-                () = tell(&admin, &tally, work, &answers) => {}
-            }
-        });
-        ReceiverStream::new(queued)
-    }
+/// Streams the progress of some work, and then its result. The work ends when the client goes.
+pub(crate) fn tell_digests(
+    admin: &Admin,
+    tally: Arc<DigestProgress>,
+    work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>> + Send + 'static,
+) -> DigestAnswers {
+    let (answers, queued) = mpsc::channel(1);
+    let admin = admin.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            () = answers.closed() => {}
+            () = tell(&admin, &tally, work, &answers) => {}
+        }
+    });
+    ReceiverStream::new(queued)
+}
 
-
-    async fn tell(
-        admin: &Admin,
-        tally: &DigestProgress,
-        work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
-        answers: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
-    ) {
-        let draining = admin.until_draining();
-        let refused = admin.gateway().until_refused();
-        tokio::pin!(work, draining, refused);
-        let mut ticks = tokio::time::interval(TELL_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let digests = loop {
-            tokio::select! {
-                digests = &mut work => break digests,
-                () = &mut draining => break Err(admin.not_ready()),
-                error = &mut refused => break Err(error),
-                _ = ticks.tick() => if let Some(read) = tally.news() {
-                    // A client that has not read the last report needs no other.
-                    let _ = answers.try_send(Ok(answer(read, Vec::new())));
-                },
-            }
-        };
-        let digests = match digests {
-            Ok(digests) => digests,
-            Err(error) => {
-                admin.gateway().refused(&error);
-                let _ = answers.send(Err(error.into())).await;
-                return;
-            }
-        };
-        for digests in digests.chunks(DIGESTS_OF_A_MESSAGE) {
-            if answers.send(Ok(answer(tally.sum(), digests.to_vec()))).await.is_err() {
-                return;
-            }
+async fn tell(
+    admin: &Admin,
+    tally: &DigestProgress,
+    work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
+    answers: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
+) {
+    let draining = admin.until_draining();
+    let refused = admin.gateway().until_refused();
+    tokio::pin!(work, draining, refused);
+    let mut ticks = tokio::time::interval(TELL_EVERY);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let digests = loop {
+        tokio::select! {
+            digests = &mut work => break digests,
+            () = &mut draining => break Err(admin.not_ready()),
+            error = &mut refused => break Err(error),
+            _ = ticks.tick() => if let Some(read) = tally.news() {
+                // A client that has not read the last report needs no other.
+                let _ = answers.try_send(Ok(answer(read, Vec::new())));
+            },
+        }
+    };
+    let digests = match digests {
+        Ok(digests) => digests,
+        Err(error) => {
+            admin.gateway().refused(&error);
+            let _ = answers.send(Err(error.into())).await;
+            return;
+        }
+    };
+    for digests in digests.chunks(DIGESTS_OF_A_MESSAGE) {
+        if answers.send(Ok(answer(tally.sum(), digests.to_vec()))).await.is_err() {
+            return;
         }
     }
+}

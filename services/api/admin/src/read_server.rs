@@ -19,17 +19,17 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestAnswers, tell_digests};
+use meridian_reads::backlog::at_risk_here;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::ranges_of;
 use meridian_reads::extents::lanes_of;
 use meridian_reads::kept_rows::{rows_of, wanted_by};
+use meridian_reads::lane_index::lane_index_here;
 use meridian_reads::lane_read::{LaneBatch, fate_to_wire, read_with_room};
 use meridian_reads::lane_watch::{Grown, GrowthWatch};
+use meridian_reads::node_word::node_word;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MESSAGE_BYTES;
-use meridian_reads::backlog::at_risk_here;
-use meridian_reads::lane_index::lane_index_here;
-use meridian_reads::node_word::node_word;
 
 /// Bytes in flight to one other node. Each has a budget of its own: one that does not read blocks nobody else, and no
 /// holder of this memory waits for another node's.
@@ -86,7 +86,10 @@ impl ReadServer {
         let admin = self.admin.get().cloned().ok_or_else(not_ready)?;
         let call =
             call.ok_or_else(|| refused("the request does not identify the sending and receiving nodes"))?;
-        let hello = call.from.as_ref().ok_or_else(|| refused("the request does not identify the sending node (no Hello message)"))?;
+        let hello = call
+            .from
+            .as_ref()
+            .ok_or_else(|| refused("the request does not identify the sending node (no Hello message)"))?;
         let node = meet(admin.region(), hello, extensions)?;
         if call.to_node != admin.me().node.0 {
             return Err(refused(format!("this is node {}, not node {}", admin.me().node, call.to_node)));
@@ -112,26 +115,24 @@ fn shards_of(shards: &[v1::ShardRef]) -> Result<Vec<ShardId>, ApiError> {
     Ok(shards.iter().map(ShardId::try_from).collect::<Result<_, _>>()?)
 }
 
+/// Splits shards into those that are served here and the others.
+fn split_served(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
+    let (here, not_here): (Vec<_>, Vec<_>) =
+        shards.into_iter().partition(|shard| admin.region().serves(*shard));
+    (here, not_here.into_iter().map(v1::ShardRef::from).collect())
+}
 
-    /// Splits shards into those that are served here and the others.
-    fn split_served(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
-        let (here, not_here): (Vec<_>, Vec<_>) =
-            shards.into_iter().partition(|shard| admin.region().serves(*shard));
-        (here, not_here.into_iter().map(v1::ShardRef::from).collect())
-    }
-
-    /// Checks that a lane is served here.
-    fn served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
-        let lane = lane
-            .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
-        let lane = Lane::try_from(lane)?;
-        // This node's catalog may be behind.
-        let unknown =
-            || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-        let shard = admin.reads().shard_of(lane).ok_or_else(unknown)?;
-        if admin.region().serves(shard) { Ok(lane) } else { Err(not_served(shard)) }
-    }
-
+/// Checks that a lane is served here.
+fn served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
+    let lane =
+        lane.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
+    let lane = Lane::try_from(lane)?;
+    // This node's catalog may be behind.
+    let unknown =
+        || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
+    let shard = admin.reads().shard_of(lane).ok_or_else(unknown)?;
+    if admin.region().serves(shard) { Ok(lane) } else { Err(not_served(shard)) }
+}
 
 #[tonic::async_trait]
 impl v1::read_service_server::ReadService for ReadServer {
@@ -436,6 +437,3 @@ impl Watching {
         }
     }
 }
-
-
-

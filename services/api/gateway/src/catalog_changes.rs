@@ -10,8 +10,8 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use meridian_transport::metrics::QuotaLabel;
 use meridian_metadata::catalog::TRANSACTIONS;
+use meridian_transport::metrics::QuotaLabel;
 
 /// Shorter than callers are patient, so that they hear why nothing happens; they try again all the same.
 pub const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -116,18 +116,18 @@ impl Gateway {
                 return Ok(());
             }
             if let Some(node) = state.nodes().find(|node| node.max_feature_level < to) {
-                let message =
-                    format!("node {} runs a release that does not support this feature; upgrade the node", node.id);
+                let message = format!(
+                    "node {} runs a release that does not support this feature; upgrade the node",
+                    node.id
+                );
                 return Err(ApiError::new(Reason::CatalogRefused, message));
             }
             self.propose_change(Change::RaiseFeatureLevel(next)).await?;
         }
     }
 
-
     /// Whether there may be any.
     pub fn knows_transactions(&self) -> bool {
         self.catalog().state().feature_level() >= TRANSACTIONS
     }
-
 }

@@ -11,13 +11,13 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::gateway::Gateway;
 use crate::publish::batch_stream::take_batches;
 use crate::publish::events::FREE_MEMORY;
+use crate::publish::events::publish_events;
+use crate::subscribe::latest::latest_and_open;
 use crate::subscribe::subscription::{Opened, Order, open, open_at_once};
 use meridian_transport::exchange::Reset;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
 use meridian_transport::response_stream::{in_order, reset_unless_fetched, response_stream};
-use crate::publish::events::publish_events;
-use crate::subscribe::latest::latest_and_open;
 
 /// The most answers of a PublishBatches stream that the client has not read; then no more batches are read.
 const ANSWERS: usize = 1024;

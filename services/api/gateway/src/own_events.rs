@@ -13,27 +13,26 @@ use crate::publish::batch::{Awaited, Sender, batch_error, publish_error};
 use crate::publish::durability::FramePlace;
 use crate::publish::limits::limits_of;
 
-
-    /// Publishes events as one batch, and says where it lies.
-    ///
-    /// # Errors
-    /// The region does not take it in time. It may be stored all the same.
-    pub async fn publish_own(
-        gateway: &Gateway,
-        stream: &StreamRow,
-        events: Vec<Event>,
-        within: Duration,
-    ) -> Result<FramePlace, ApiError> {
-        let mut batch =
-            BatchBuilder::new(Codec::None).with_limits(limits_of(gateway, stream, Sender::Client(None)));
-        for event in events {
-            batch.push(&event).map_err(batch_error)?;
-        }
-        let batch = batch.build().map_err(batch_error)?;
-        let awaited = Awaited { regions: 1, deadline: Instant::now() + within };
-        let mut queued = gateway.queue_in_time(gateway.check_batch(stream, Partition(0), batch, awaited)?).await?;
-        let ack = gateway.outcome(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
-        gateway.finish_acknowledged(&queued, Ok(ack)).await?;
-        Ok(gateway.frame_of(&ack))
+/// Publishes events as one batch, and says where it lies.
+///
+/// # Errors
+/// The region does not take it in time. It may be stored all the same.
+pub async fn publish_own(
+    gateway: &Gateway,
+    stream: &StreamRow,
+    events: Vec<Event>,
+    within: Duration,
+) -> Result<FramePlace, ApiError> {
+    let mut batch =
+        BatchBuilder::new(Codec::None).with_limits(limits_of(gateway, stream, Sender::Client(None)));
+    for event in events {
+        batch.push(&event).map_err(batch_error)?;
     }
-
+    let batch = batch.build().map_err(batch_error)?;
+    let awaited = Awaited { regions: 1, deadline: Instant::now() + within };
+    let mut queued =
+        gateway.queue_in_time(gateway.check_batch(stream, Partition(0), batch, awaited)?).await?;
+    let ack = gateway.outcome(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
+    gateway.finish_acknowledged(&queued, Ok(ack)).await?;
+    Ok(gateway.frame_of(&ack))
+}

@@ -33,10 +33,10 @@ use super::ask::DELETED_TERM;
 use super::find::until_applied;
 use super::queue::desk::Desk;
 use super::refusals::{RETRY_AFTER, invalid, is_no_queue, is_queue, not_found, not_kept, not_leader};
-use crate::runtime::coordinator::{Cell, Coordinator, Standing, State, Work};
-use crate::runtime::keeper::{NotKept, Ticket};
 use crate::manager::GroupManager;
 use crate::queue::load::restore_queue;
+use crate::runtime::coordinator::{Cell, Coordinator, Standing, State, Work};
+use crate::runtime::keeper::{NotKept, Ticket};
 
 /// Members of a group: each change of one is told to the log with all of them.
 const MEMBERS: usize = 1000;
@@ -156,7 +156,9 @@ impl GroupManager {
             Ask::CommitOfTransaction(commit) => {
                 asked.commit_of_transaction(&commit).await.map(Answer::Commit)
             }
-            Ask::Transaction(_) => Err(invalid("invalid request: a transaction request must not specify a group")),
+            Ask::Transaction(_) => {
+                Err(invalid("invalid request: a transaction request must not specify a group"))
+            }
             Ask::Create(create) => asked.create(&create).await.map(Answer::Group),
             Ask::Update(update) => Box::pin(asked.update(&update)).await.map(Answer::Updated),
             // Another region names no stream, and is not answered by asking others in turn.
@@ -235,7 +237,8 @@ impl Asked<'_> {
     async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<Work>, ApiError> {
         let Some(settings) = group.queue.clone() else { return Ok(None) };
         let begins = (settings, group.term, group.start.clone());
-        let mut queue = restore_queue(self.manager, begins, &self.id, shard, &self.coordinator.memory).await?;
+        let mut queue =
+            restore_queue(self.manager, begins, &self.id, shard, &self.coordinator.memory).await?;
         if shard != self.manager.shard_of_group(&self.id) {
             queue.keep_all();
         }

@@ -13,11 +13,11 @@ use meridian_types::{Origin, RegionId, ShardId, shard_of_group};
 use meridian_wire::{ApiError, v1};
 
 use super::ask::Words;
+use super::refusals::invalid;
 use super::refusals::not_leader;
 use crate::manager::GroupManager;
-use meridian_reads::kept_rows::{ByShard, Wanted};
 use meridian_metadata::catalog::RegionRow;
-use super::refusals::invalid;
+use meridian_reads::kept_rows::{ByShard, Wanted};
 
 /// So many of a queue's rows fit into a message in any case.
 const ROWS_AT_ONCE: usize = 100;
@@ -176,7 +176,6 @@ impl GroupManager {
             invalid(format!("region {name:?} does not exist; `meridian lag` lists the regions"))
         })
     }
-
 }
 
 #[cfg(test)]

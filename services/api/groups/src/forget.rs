@@ -22,81 +22,83 @@ const ROWS_AT_ONCE: usize = 500;
 /// Groups of which other logs are asked at once.
 const ASKS: usize = 16;
 
-
-    /// Does so for ever.
-    pub async fn keep_logs_of_groups_short(manager: GroupManager) {
-        let mut counts = tokio::time::interval(COUNT_EVERY);
-        counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            counts.tick().await;
-            let home = manager.host().home();
-            for shard in manager.host().all() {
-                if shard.id.origin != home || shard.progress().leads.is_none() {
-                    continue;
-                }
-                if let Err(error) = Box::pin(forget_rows(&manager, shard.id)).await {
-                    tracing::debug!(shard = %shard.id, %error, "failed to remove the stored state of deleted groups; will retry");
-                }
+/// Does so for ever.
+pub async fn keep_logs_of_groups_short(manager: GroupManager) {
+    let mut counts = tokio::time::interval(COUNT_EVERY);
+    counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        counts.tick().await;
+        let home = manager.host().home();
+        for shard in manager.host().all() {
+            if shard.id.origin != home || shard.progress().leads.is_none() {
+                continue;
+            }
+            if let Err(error) = Box::pin(forget_rows(&manager, shard.id)).await {
+                tracing::debug!(shard = %shard.id, %error, "failed to remove the stored state of deleted groups; will retry");
             }
         }
     }
+}
 
-    async fn forget_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-        let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
+async fn forget_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+    let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
+    until_applied(&leader).await?;
+    // Whatever is written from now on stays.
+    let through = leader.progress().applied;
+    let census = count_rows(manager, shard).await?;
+    if !census.is_worth_it() {
+        return Ok(());
+    }
+    let coordinator = manager.coordinators().of(&leader).ok_or_else(not_leader)?;
+    let keeper = &coordinator.keeper;
+    let mut after = None;
+    loop {
+        let again = keeper.keep_again();
+        again.until_readable().await.map_err(not_kept)?;
         until_applied(&leader).await?;
-        // Whatever is written from now on stays.
-        let through = leader.progress().applied;
-        let census = count_rows(manager, shard).await?;
-        if !census.is_worth_it() {
-            return Ok(());
+        let mut rows = rows_after(manager, shard, after).await?;
+        after = next_of(&rows);
+        rows.retain(|row| census.stays(row));
+        keeper.until_kept(again.keep(rows)).await.map_err(not_kept)?;
+        if after.is_none() {
+            break;
         }
-        let coordinator = manager.coordinators().of(&leader).ok_or_else(not_leader)?;
-        let keeper = &coordinator.keeper;
-        let mut after = None;
-        loop {
-            let again = keeper.keep_again();
-            again.until_readable().await.map_err(not_kept)?;
-            until_applied(&leader).await?;
-            let mut rows = rows_after(manager, shard, after).await?;
-            after = next_of(&rows);
-            rows.retain(|row| census.stays(row));
-            keeper.until_kept(again.keep(rows)).await.map_err(not_kept)?;
-            if after.is_none() {
-                break;
-            }
+    }
+    let ticket = keeper.keep(vec![KeptRow::forget(through)]);
+    keeper.until_kept(ticket).await.map_err(not_kept)?;
+    tracing::info!(%shard, "removed the stored state of deleted groups from the log");
+    Ok(())
+}
+
+async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<Census, ApiError> {
+    let (state, mut census, mut after) = (manager.catalog().state(), Census::default(), None);
+    loop {
+        let rows = rows_after(manager, shard, after).await?;
+        rows.iter().for_each(|row| census.add(row, |stream| state.is_deleted(stream)));
+        after = next_of(&rows);
+        if after.is_none() {
+            break;
         }
-        let ticket = keeper.keep(vec![KeptRow::forget(through)]);
-        keeper.until_kept(ticket).await.map_err(not_kept)?;
-        tracing::info!(%shard, "removed the stored state of deleted groups from the log");
-        Ok(())
     }
+    let asked = futures::stream::iter(census.deleted()).map(|id| async move {
+        let is_known = manager.is_in_other_logs(&id).await?;
+        Ok::<_, ApiError>((!is_known).then_some(id))
+    });
+    let forgotten: Vec<_> = asked.buffer_unordered(ASKS).try_collect().await?;
+    forgotten.iter().flatten().for_each(|id| census.forget(id));
+    Ok(census)
+}
 
-    async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<Census, ApiError> {
-        let (state, mut census, mut after) = (manager.catalog().state(), Census::default(), None);
-        loop {
-            let rows = rows_after(manager, shard, after).await?;
-            rows.iter().for_each(|row| census.add(row, |stream| state.is_deleted(stream)));
-            after = next_of(&rows);
-            if after.is_none() {
-                break;
-            }
-        }
-        let asked = futures::stream::iter(census.deleted()).map(|id| async move {
-            let is_known = manager.is_in_other_logs(&id).await?;
-            Ok::<_, ApiError>((!is_known).then_some(id))
-        });
-        let forgotten: Vec<_> = asked.buffer_unordered(ASKS).try_collect().await?;
-        forgotten.iter().flatten().for_each(|id| census.forget(id));
-        Ok(census)
-    }
-
-    /// The next rows of a shard that this node leads.
-    async fn rows_after(manager: &GroupManager, shard: ShardId, after: Option<Vec<u8>>) -> Result<Vec<KeptRow>, ApiError> {
-        let wanted = Wanted { prefix: Vec::new(), after, limit: ROWS_AT_ONCE };
-        let rows = manager.reads().kept_here(vec![shard], wanted).await?;
-        Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
-    }
-
+/// The next rows of a shard that this node leads.
+async fn rows_after(
+    manager: &GroupManager,
+    shard: ShardId,
+    after: Option<Vec<u8>>,
+) -> Result<Vec<KeptRow>, ApiError> {
+    let wanted = Wanted { prefix: Vec::new(), after, limit: ROWS_AT_ONCE };
+    let rows = manager.reads().kept_here(vec![shard], wanted).await?;
+    Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
+}
 
 /// Behind which key the next rows are; none: these were the last.
 fn next_of(rows: &[KeptRow]) -> Option<Vec<u8>> {

@@ -21,8 +21,8 @@ use super::find::Found;
 use super::lag::moved;
 use super::refusals::{group_name, invalid};
 use crate::manager::GroupManager;
-use meridian_reads::kept_rows::Wanted;
 use meridian_gateway::subscribe::latest::latest;
+use meridian_reads::kept_rows::Wanted;
 
 /// The longest name that a member has of itself, of its instance or its host.
 const NAME_BYTES: usize = 255;
@@ -266,7 +266,8 @@ impl Groups {
             Some(name) => groups_named(principal.tenant, name.as_str()),
         };
         let wanted = Wanted { prefix, after, limit: ROWS };
-        let rows = Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &wanted)).await?;
+        let rows =
+            Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &wanted)).await?;
         // Behind the last row of a shard that has more, nothing is known.
         let known_to = rows
             .iter()
@@ -294,7 +295,8 @@ impl Groups {
             };
             let Some(row) = state.stream(id.stream).filter(|_| !found.stored.deleted) else { continue };
             let Ok(name) = StreamName::new(id.name.as_str()) else { continue };
-            if !self.0.gateway().sees(&Resource::Group(principal.tenant_name.clone(), row.name.clone(), name)) {
+            if !self.0.gateway().sees(&Resource::Group(principal.tenant_name.clone(), row.name.clone(), name))
+            {
                 continue;
             }
             if listed.len() == size {

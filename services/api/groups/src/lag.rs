@@ -9,10 +9,10 @@ use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
+use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::elsewhere::Holding;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::{LaneBatch, read_with_room};
-use meridian_reads::anywhere::read_anywhere;
 
 /// Lanes whose next event is looked at at once.
 const LOOKS: usize = 16;
@@ -82,8 +82,9 @@ impl GroupManager {
         let is_behind = |extent: &Extent| {
             let first =
                 cursors.iter().map(|cursor| cursor.next(extent.lane.origin, extent.lane.partition)).min();
-            first
-                .is_some_and(|first| first < extent.start && self.reads().first_untrimmed(extent.lane) < extent.start)
+            first.is_some_and(|first| {
+                first < extent.start && self.reads().first_untrimmed(extent.lane) < extent.start
+            })
         };
         if !extents.iter().any(is_behind) {
             return Ok(extents);
@@ -114,7 +115,8 @@ impl GroupManager {
                 break;
             }
             let read = || read_anywhere(self.reads(), extent.lane, next, bytes);
-            let Ok((batches, ..)) = read_with_room(&self.gateway().budgets().delivery, bytes, read).await else {
+            let Ok((batches, ..)) = read_with_room(&self.gateway().budgets().delivery, bytes, read).await
+            else {
                 break;
             };
             if batches.first().is_some_and(|batch| batch.base > next) {

@@ -3,8 +3,6 @@
 //! Flows in: their calls, at any node. Flows out: the answers of a group's coordinator, the node that leads the shard whose log keeps the group,
 //! and how far a group is behind. Must never tell anybody what the log has not kept.
 
-pub mod runtime;
-pub mod transaction_log;
 pub mod ask;
 mod coordinate;
 pub mod export;
@@ -17,4 +15,6 @@ pub mod protection;
 pub mod queue;
 pub mod queue_service;
 pub mod refusals;
+pub mod runtime;
+pub mod transaction_log;
 pub mod transactions;

@@ -4,8 +4,8 @@ use std::ops::Deref;
 
 use meridian_gateway::Gateway;
 use meridian_reads::context::NodeContext;
-use meridian_reads::reads::Reads;
 use meridian_reads::erased_arc::ErasedArc;
+use meridian_reads::reads::Reads;
 
 use crate::runtime::coordinator::Coordinators;
 use crate::runtime::last_stored::LastStored;

@@ -42,75 +42,73 @@ fn is_superseded(row: &Found, namesakes: &[Found]) -> bool {
     })
 }
 
-
-    /// # Errors
-    /// CATALOG_REFUSED: a group or queue of the stream is protected. SHARD_UNREACHABLE: a log that may hold one cannot be read.
-    pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRow) -> Result<(), ApiError> {
-        let catalog = manager.catalog().state();
-        // The catalog refuses to delete a stream that is protected itself.
-        if catalog.feature_level() < DELETION_PROTECTION || stream.settings.deletion_protection {
-            return Ok(());
-        }
-        let mut shards: Vec<ShardId> = Vec::new();
-        for region in catalog.regions() {
-            shards.extend(region.origins().flat_map(|origin| region.shards_of(origin)));
-        }
-        let reads: Vec<_> = shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
-        let mut groups: BTreeMap<GroupId, Vec<Found>> = BTreeMap::new();
-        for (id, found) in try_join_all(reads).await?.into_iter().flatten() {
-            groups.entry(id).or_default().push(found);
-        }
-        for (id, rows) in &groups {
-            for row in rows {
-                let region = row.shard.origin.region;
-                // Nobody could turn the protection off in a region without nodes.
-                let has_nodes = || catalog.nodes().any(|node| node.region == region);
-                if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
-                    continue;
-                }
-                if region == manager.host().home().region || !confirms_unprotected(manager, id, region).await {
-                    let remedy = how_to_unprotect(&catalog, id, row.stored.queue.is_some(), region);
-                    let message = format!("cannot delete stream {}: its {remedy}", stream.name);
-                    return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
-                }
+/// # Errors
+/// CATALOG_REFUSED: a group or queue of the stream is protected. SHARD_UNREACHABLE: a log that may hold one cannot be read.
+pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRow) -> Result<(), ApiError> {
+    let catalog = manager.catalog().state();
+    // The catalog refuses to delete a stream that is protected itself.
+    if catalog.feature_level() < DELETION_PROTECTION || stream.settings.deletion_protection {
+        return Ok(());
+    }
+    let mut shards: Vec<ShardId> = Vec::new();
+    for region in catalog.regions() {
+        shards.extend(region.origins().flat_map(|origin| region.shards_of(origin)));
+    }
+    let reads: Vec<_> = shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
+    let mut groups: BTreeMap<GroupId, Vec<Found>> = BTreeMap::new();
+    for (id, found) in try_join_all(reads).await?.into_iter().flatten() {
+        groups.entry(id).or_default().push(found);
+    }
+    for (id, rows) in &groups {
+        for row in rows {
+            let region = row.shard.origin.region;
+            // Nobody could turn the protection off in a region without nodes.
+            let has_nodes = || catalog.nodes().any(|node| node.region == region);
+            if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
+                continue;
+            }
+            if region == manager.host().home().region || !confirms_unprotected(manager, id, region).await {
+                let remedy = how_to_unprotect(&catalog, id, row.stored.queue.is_some(), region);
+                let message = format!("cannot delete stream {}: its {remedy}", stream.name);
+                return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
             }
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// The rows that one shard has of a stream's groups.
-    async fn groups_in_shard(
-        manager: &GroupManager,
-        stream: &StreamRow,
-        shard: ShardId,
-    ) -> Result<Vec<(GroupId, Found)>, ApiError> {
-        let mut wanted = Wanted { prefix: groups_of(stream.tenant), after: None, limit: PAGE_ROWS };
-        let (mut groups, deadline) = (Vec::new(), Instant::now() + SEEK_WITHIN);
-        loop {
-            let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &wanted).await?.pop() else {
-                // The shards of a new region have no copy here yet.
-                if manager.region().holders(shard).members.is_empty() {
-                    return Ok(groups);
-                }
-                if Instant::now() >= deadline {
-                    return Err(manager.reads().shard_unreachable(shard));
-                }
-                tokio::time::sleep(RETRY_INTERVAL).await;
-                continue;
-            };
-            groups.extend(rows.iter().filter_map(|row| {
-                let id = GroupId::read(&row.key).filter(|id| id.stream == stream.id)?;
-                Some((id, Found { shard, stored: read_group(&row.value)? }))
-            }));
-            let Some(last) = rows.get(PAGE_ROWS - 1) else { return Ok(groups) };
-            wanted.after = Some(last.key.to_vec());
-        }
+/// The rows that one shard has of a stream's groups.
+async fn groups_in_shard(
+    manager: &GroupManager,
+    stream: &StreamRow,
+    shard: ShardId,
+) -> Result<Vec<(GroupId, Found)>, ApiError> {
+    let mut wanted = Wanted { prefix: groups_of(stream.tenant), after: None, limit: PAGE_ROWS };
+    let (mut groups, deadline) = (Vec::new(), Instant::now() + SEEK_WITHIN);
+    loop {
+        let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &wanted).await?.pop() else {
+            // The shards of a new region have no copy here yet.
+            if manager.region().holders(shard).members.is_empty() {
+                return Ok(groups);
+            }
+            if Instant::now() >= deadline {
+                return Err(manager.reads().shard_unreachable(shard));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        groups.extend(rows.iter().filter_map(|row| {
+            let id = GroupId::read(&row.key).filter(|id| id.stream == stream.id)?;
+            Some((id, Found { shard, stored: read_group(&row.value)? }))
+        }));
+        let Some(last) = rows.get(PAGE_ROWS - 1) else { return Ok(groups) };
+        wanted.after = Some(last.key.to_vec());
     }
+}
 
-    /// Whether another region says that its group is deleted or no longer protected, which the copy of its log may not show yet.
-    async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
-        let words = manager.ask_regions(id, false).await;
-        let Some((_, Ok(word))) = words.into_iter().find(|(asked, _)| *asked == region) else { return false };
-        word.is_none_or(|word| word.is_active && !word.group.deletion_protection)
-    }
-
+/// Whether another region says that its group is deleted or no longer protected, which the copy of its log may not show yet.
+async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
+    let words = manager.ask_regions(id, false).await;
+    let Some((_, Ok(word))) = words.into_iter().find(|(asked, _)| *asked == region) else { return false };
+    word.is_none_or(|word| word.is_active && !word.group.deletion_protection)
+}

@@ -19,8 +19,8 @@ use v1::group_start::From;
 use super::group_service::{Groups, Named, unexpected};
 use super::refusals::{RETRY_AFTER, invalid};
 use crate::manager::GroupManager;
-use meridian_gateway::gateway::quota_table::limit::FETCHING;
 use crate::queue::exposure::exposes_dead_letters;
+use meridian_gateway::gateway::quota_table::limit::FETCHING;
 use meridian_gateway::quotas::counting::count_read;
 
 /// Events that are leased, or settled, at once.

@@ -85,8 +85,10 @@ fn why_refused(refusal: Refusal) -> Option<&'static str> {
         Refusal::UnknownProducer => {
             "the transactional id belongs to another producer, or expired because it was unused"
         }
-        Refusal::WrongState => "cannot apply the request: no transaction is open, or the transaction already ended with the \
-         opposite outcome (commit or abort)",
+        Refusal::WrongState => {
+            "cannot apply the request: no transaction is open, or the transaction already ended with the \
+         opposite outcome (commit or abort)"
+        }
         Refusal::NotOwner => {
             "the transactional id belongs to another principal, which used it first; choose another id"
         }

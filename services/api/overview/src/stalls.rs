@@ -64,12 +64,7 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
 }
 
 /// The change to a skipped transaction's record that is due. `fate` is none once its events are no longer stored.
-pub fn review_skip(
-    skip: Skip,
-    fate: Option<Fate>,
-    has_writer: bool,
-    now: Timestamp,
-) -> Option<Change> {
+pub fn review_skip(skip: Skip, fate: Option<Fate>, has_writer: bool, now: Timestamp) -> Option<Change> {
     let forget_after =
         |at: Timestamp| (now.0.saturating_sub(at.0) >= LISTED_FOR_MS).then_some(Change::ForgetSkip(skip));
     match (skip.committed_at, fate) {

@@ -5,29 +5,27 @@ use std::collections::BTreeSet;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason};
 
-use crate::reads::Reads;
 use crate::lane_read::LaneBatch;
+use crate::reads::Reads;
 
-
-    /// Batches of a lane from an offset on, up to `limit` bytes but one at least, and the lane's end there.
-    ///
-    /// # Errors
-    /// NOT_READY, SHARD_UNREACHABLE, DAMAGED.
-    pub async fn read_anywhere(
-        reads: &Reads,
-        lane: Lane,
-        from: Offset,
-        limit: usize,
-    ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
-        let unknown =
-            || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-        let shard = reads.shard_of(lane).ok_or_else(unknown)?;
-        let here = |_| reads.read_here(lane, from, limit);
-        let there = |node, _| async move {
-            let read = reads.peers().read_lane(node, lane, from, limit as u64).await?;
-            Ok((read, BTreeSet::new()))
-        };
-        let read = reads.gather_all([shard], here, there).await?;
-        read.into_iter().next().ok_or_else(|| reads.shard_unreachable(shard))
-    }
-
+/// Batches of a lane from an offset on, up to `limit` bytes but one at least, and the lane's end there.
+///
+/// # Errors
+/// NOT_READY, SHARD_UNREACHABLE, DAMAGED.
+pub async fn read_anywhere(
+    reads: &Reads,
+    lane: Lane,
+    from: Offset,
+    limit: usize,
+) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+    let unknown =
+        || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
+    let shard = reads.shard_of(lane).ok_or_else(unknown)?;
+    let here = |_| reads.read_here(lane, from, limit);
+    let there = |node, _| async move {
+        let read = reads.peers().read_lane(node, lane, from, limit as u64).await?;
+        Ok((read, BTreeSet::new()))
+    };
+    let read = reads.gather_all([shard], here, there).await?;
+    read.into_iter().next().ok_or_else(|| reads.shard_unreachable(shard))
+}

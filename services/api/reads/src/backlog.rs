@@ -9,9 +9,9 @@ use meridian_storage::FrameKind;
 use meridian_types::{RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::reads::Reads;
 use crate::loss::{Missing, loss};
 use crate::own_replicas::blocking;
+use crate::reads::Reads;
 
 /// Bytes of each read in search of a shard's next event, and the most reads.
 const SEARCHED: usize = 16 * 1024;
@@ -20,56 +20,54 @@ const SEARCHES: usize = 64;
 /// The backlog of each region, and what no other region has.
 pub type AtRisk = (Vec<v1::Link>, v1::AtRisk);
 
+/// What other regions lack of some shards, by this node's own replicas.
+pub async fn at_risk_here(reads: &Reads, shards: Vec<ShardId>) -> Result<AtRisk, ApiError> {
+    let this = reads.clone();
+    blocking(move || Ok(read_at_risk(&this, &shards))).await
+}
 
-    /// What other regions lack of some shards, by this node's own replicas.
-    pub async fn at_risk_here(reads: &Reads, shards: Vec<ShardId>) -> Result<AtRisk, ApiError> {
-        let this = reads.clone();
-        blocking(move || Ok(read_at_risk(&this, &shards))).await
-    }
-
-    /// The same, blocking.
-    pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
-        let state = reads.catalog().state();
-        let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.me().region);
-        let others: Vec<&RegionName> = others.collect();
-        let mut lacks = vec![v1::Backlog::default(); others.len()];
-        let mut is_known = vec![true; others.len()];
-        let mut at_risk = v1::AtRisk::default();
-        for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
-            reads.shard_ages().look(&shard);
-            let births = reads.shard_ages().of(shard.id);
-            let ages =
-                Ages { reader: reads.host().reader(), shard: shard.id, births, now: reads.shard_ages().now() };
-            let held = shard.progress().totals;
-            let board = reads.board().of(shard.id);
-            let mark =
-                |name: &&RegionName| board.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark);
-            let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
-            for (at, mark) in marks.iter().enumerate() {
-                let missing = Missing::beyond(mark.unwrap_or_default(), held);
-                // It may have got more from a third region.
-                is_known[at] &= missing.totals.events == 0;
-                add(&mut lacks[at], &missing, &ages);
-            }
-            match loss(held, ages.births.found(), &marks) {
-                Some(missing) => {
-                    let mut lost = v1::Backlog::default();
-                    add(&mut lost, &missing, &ages);
-                    add_risk(&mut at_risk, &of_backlog(lost));
-                }
-                None => at_risk.unknown_shards += 1,
-            }
+/// The same, blocking.
+pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
+    let state = reads.catalog().state();
+    let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.me().region);
+    let others: Vec<&RegionName> = others.collect();
+    let mut lacks = vec![v1::Backlog::default(); others.len()];
+    let mut is_known = vec![true; others.len()];
+    let mut at_risk = v1::AtRisk::default();
+    for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
+        reads.shard_ages().look(&shard);
+        let births = reads.shard_ages().of(shard.id);
+        let ages =
+            Ages { reader: reads.host().reader(), shard: shard.id, births, now: reads.shard_ages().now() };
+        let held = shard.progress().totals;
+        let board = reads.board().of(shard.id);
+        let mark =
+            |name: &&RegionName| board.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark);
+        let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
+        for (at, mark) in marks.iter().enumerate() {
+            let missing = Missing::beyond(mark.unwrap_or_default(), held);
+            // It may have got more from a third region.
+            is_known[at] &= missing.totals.events == 0;
+            add(&mut lacks[at], &missing, &ages);
         }
-        let links = others.into_iter().zip(lacks).zip(is_known).map(|((region, backlog), known)| v1::Link {
-            origin: reads.me().region.to_string(),
-            region: region.to_string(),
-            backlog: Some(backlog),
-            known: Some(known),
-            ..v1::Link::default()
-        });
-        (links.collect(), at_risk)
+        match loss(held, ages.births.found(), &marks) {
+            Some(missing) => {
+                let mut lost = v1::Backlog::default();
+                add(&mut lost, &missing, &ages);
+                add_risk(&mut at_risk, &of_backlog(lost));
+            }
+            None => at_risk.unknown_shards += 1,
+        }
     }
-
+    let links = others.into_iter().zip(lacks).zip(is_known).map(|((region, backlog), known)| v1::Link {
+        origin: reads.me().region.to_string(),
+        region: region.to_string(),
+        backlog: Some(backlog),
+        known: Some(known),
+        ..v1::Link::default()
+    });
+    (links.collect(), at_risk)
+}
 
 /// The ages of a shard's events.
 struct Ages {

@@ -11,10 +11,10 @@ use meridian_types::{NodeId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use crate::reads::Reads;
 use crate::extents::{Extent, extents_of};
 use crate::gather::{SEEK_WITHIN, not_here};
 use crate::peers::PeerError;
+use crate::reads::Reads;
 
 /// How long a leader may take to have its leadership confirmed, and to apply what is committed: less than the asking
 /// node waits.
@@ -82,11 +82,7 @@ impl Reads {
     }
 
     /// The extents of those shards that this node is confirmed to lead, and the other shards.
-    pub async fn confirmed_here(
-        &self,
-        stream: StreamId,
-        shards: &[ShardId],
-    ) -> Result<Confirmed, ApiError> {
+    pub async fn confirmed_here(&self, stream: StreamId, shards: &[ShardId]) -> Result<Confirmed, ApiError> {
         let confirmed = join_all(shards.iter().map(|&shard| self.leads(shard))).await;
         let (mut mine, mut others) = (Vec::new(), BTreeSet::new());
         for (&shard, leads) in shards.iter().zip(confirmed) {

@@ -9,10 +9,10 @@ use meridian_types::{Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::reads::Reads;
 use crate::digest_progress::DigestProgress;
 use crate::gather::{Gathered, SEEK_WITHIN};
 use crate::own_replicas::unreadable;
+use crate::reads::Reads;
 
 /// Memory of a call, and of each of its lanes.
 const CALL_BYTES: u64 = 1 << 20;

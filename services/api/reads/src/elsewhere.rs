@@ -8,8 +8,8 @@ use futures::future::join_all;
 use meridian_region::Gap;
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionName, ShardId, StreamId, Timestamp};
 
-use crate::reads::Reads;
 use crate::extents::{Extent, extents_of};
+use crate::reads::Reads;
 use meridian_region::Standing;
 
 /// What a node of another region has of a lane.
@@ -133,7 +133,6 @@ impl Reads {
         before(keeping.trimmed.as_ref(), lane)
     }
 
-
     /// Those that still mean something, with what.
     pub fn standing_gaps(&self) -> Vec<(Gap, Standing)> {
         let (state, home, now) = (self.catalog().state(), self.host().home().region, self.clock().now());
@@ -145,14 +144,12 @@ impl Reads {
         gaps.filter(|(_, standing)| *standing != Standing::Over).collect()
     }
 
-
     /// Those of a stream that the region would still keep.
     pub fn missed_of(&self, stream: StreamId) -> Vec<Gap> {
         let is_missed =
             |(gap, standing): &(Gap, Standing)| gap.lane.stream == stream && *standing == Standing::Missed;
         self.standing_gaps().into_iter().filter(is_missed).map(|(gap, _)| gap).collect()
     }
-
 }
 
 fn before(trimmed: Option<&Cursor>, lane: Lane) -> Offset {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::reads::Reads;
 use crate::gather::{Gathered, SEEK_WITHIN, not_here};
 use crate::peers::PeerError;
+use crate::reads::Reads;
 
 /// The offsets that are held of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

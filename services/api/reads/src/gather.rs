@@ -9,9 +9,9 @@ use meridian_types::{Lane, NodeId, Partition, ShardId, ShardNo, shard_of};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::reads::Reads;
 use crate::peers::PeerError;
 use crate::read_source::{ReadSource, choose};
+use crate::reads::Reads;
 
 /// How long a shard's holders are looked for: elections, and failovers, are over by then.
 pub const SEEK_WITHIN: Duration = Duration::from_secs(3);

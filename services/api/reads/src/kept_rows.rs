@@ -9,10 +9,10 @@ use meridian_storage::KeptRow;
 use meridian_types::{NodeId, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use crate::reads::Reads;
 use crate::gather::{Gathered, not_here};
 use crate::own_replicas::blocking;
 use crate::peers::PeerError;
+use crate::reads::Reads;
 
 /// How long a confirmed read waits for a leader before it reads any replica instead.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);

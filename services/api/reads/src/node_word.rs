@@ -10,61 +10,59 @@ use meridian_wire::v1;
 
 use crate::reads::Reads;
 
+/// What the node says of itself.
+pub fn node_word(reads: &Reads) -> v1::NodeWord {
+    v1::NodeWord {
+        usage: usage(reads),
+        inbound: inbound_links(reads),
+        arrivals: arrivals(reads),
+        max_feature_level: MAX_FEATURE_LEVEL,
+    }
+}
 
-    /// What the node says of itself.
-    pub fn node_word(reads: &Reads) -> v1::NodeWord {
-        v1::NodeWord {
-            usage: usage(reads),
-            inbound: inbound_links(reads),
-            arrivals: arrivals(reads),
-            max_feature_level: MAX_FEATURE_LEVEL,
+/// Its links into its region.
+pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
+    let region = &reads.me().region;
+    let links = reads.links().statuses().into_iter();
+    let mut links: Vec<v1::Link> = links.map(|status| link_to_wire(region.to_string(), status)).collect();
+    for transaction in &reads.world_notes().stalls.lock().report {
+        if let Some(link) = links.iter_mut().find(|link| link.origin == transaction.origin_region) {
+            link.transactions.push(transaction.clone());
         }
     }
+    links
+}
 
-    /// Its links into its region.
-    pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
-        let region = &reads.me().region;
-        let links = reads.links().statuses().into_iter();
-        let mut links: Vec<v1::Link> = links.map(|status| link_to_wire(region.to_string(), status)).collect();
-        for transaction in &reads.world_notes().stalls.lock().report {
-            if let Some(link) = links.iter_mut().find(|link| link.origin == transaction.origin_region) {
-                link.transactions.push(transaction.clone());
-            }
+/// Its version and its disk; none: it has not looked at that yet.
+pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
+    let usage = v1::NodeUsage {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        started_at_ms: reads.surroundings().started().0,
+        ..v1::NodeUsage::default()
+    };
+    reads.world_notes().disk.lock().tell(usage)
+}
+
+/// What comes into the shards that it leads, by the region that writes it; none: it has only just begun to look.
+fn arrivals(reads: &Reads) -> Option<v1::Arrivals> {
+    let home = reads.host().home();
+    let mut led: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
+    for shard in reads.host().all() {
+        // What comes back of a past incarnation was not published now.
+        let is_news = shard.id.origin == home || shard.id.origin.region != home.region;
+        if is_news && shard.progress().leads.is_some() {
+            led.entry(shard.id.origin.region).or_default().push(shard.id);
         }
-        links
     }
-
-    /// Its version and its disk; none: it has not looked at that yet.
-    pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
-        let usage = v1::NodeUsage {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            started_at_ms: reads.surroundings().started().0,
-            ..v1::NodeUsage::default()
-        };
-        reads.world_notes().disk.lock().tell(usage)
-    }
-
-    /// What comes into the shards that it leads, by the region that writes it; none: it has only just begun to look.
-    fn arrivals(reads: &Reads) -> Option<v1::Arrivals> {
-        let home = reads.host().home();
-        let mut led: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
-        for shard in reads.host().all() {
-            // What comes back of a past incarnation was not published now.
-            let is_news = shard.id.origin == home || shard.id.origin.region != home.region;
-            if is_news && shard.progress().leads.is_some() {
-                led.entry(shard.id.origin.region).or_default().push(shard.id);
-            }
-        }
-        let (state, looks) = (reads.catalog().state(), reads.world_notes().arrivals.lock());
-        // Also where it leads nothing: whether it has looked.
-        let _ = looks.of([])?;
-        let arrival = |(region, shards)| {
-            let origin = state.region(region)?.name.to_string();
-            Some(v1::Arrival { origin, rate: looks.of(shards) })
-        };
-        Some(v1::Arrivals { by_origin: led.into_iter().filter_map(arrival).collect() })
-    }
-
+    let (state, looks) = (reads.catalog().state(), reads.world_notes().arrivals.lock());
+    // Also where it leads nothing: whether it has looked.
+    let _ = looks.of([])?;
+    let arrival = |(region, shards)| {
+        let origin = state.region(region)?.name.to_string();
+        Some(v1::Arrival { origin, rate: looks.of(shards) })
+    };
+    Some(v1::Arrivals { by_origin: led.into_iter().filter_map(arrival).collect() })
+}
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

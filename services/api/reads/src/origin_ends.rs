@@ -12,8 +12,8 @@ use meridian_types::{Cursor, Hlc, NodeId, Origin, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::reads::Reads;
 use crate::origin_ends_cache::{OriginEnds, SharedEnds};
+use crate::reads::Reads;
 
 /// How long readers wait for an origin that does not answer. Links need 10 s to switch to a relay.
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,9 +9,9 @@ use meridian_storage::index::Fate;
 use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
-use crate::reads::Reads;
 use crate::extents::Extent;
 use crate::lane_read::LaneBatch;
+use crate::reads::Reads;
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 

@@ -17,9 +17,9 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::reads::Reads;
 use crate::digest_progress::{DigestProgress, PartNo};
 use crate::lane_read::{LaneBatch, fate_of};
+use crate::reads::Reads;
 use meridian_transport::call_limits::MESSAGE_BYTES;
 use meridian_types::RegionId;
 
@@ -40,12 +40,10 @@ impl Reads {
         Peers(self)
     }
 
-
     pub fn nodes_in(&self, is_wanted: impl Fn(RegionId) -> bool) -> Vec<NodeId> {
         let state = self.catalog().state();
         state.nodes().filter(|node| is_wanted(node.region)).map(|node| node.id).collect()
     }
-
 }
 
 /// Why a node did not answer.

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::guest::Shared;
 use meridian_gateway::Gateway;
+use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::elsewhere::Holdings;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, read_with_room};
 use meridian_transport::byte_budget::ByteBudget;
-use meridian_reads::anywhere::read_anywhere;
 
 /// How long other regions' answers about a stream are reused, so that a fetch of many partitions asks once.
 const HOLDINGS_TTL: Duration = Duration::from_secs(5);
@@ -124,9 +124,7 @@ impl LaneReader<'_> {
         }
         let Some(region) = failed else { return Ok(ReadOutcome::Gap(next)) };
         // It had the events a moment ago. They count as a gap only once it no longer says so.
-        let message = format!(
-            "failed to fetch offset {from} of lane {lane} from region {region}; try again"
-        );
+        let message = format!("failed to fetch offset {from} of lane {lane} from region {region}; try again");
         Err(ApiError::new(Reason::ShardUnreachable, message))
     }
 
@@ -136,8 +134,12 @@ impl LaneReader<'_> {
         if let Some(holdings) = self.cached_holdings(stream) {
             return holdings;
         }
-        let shards =
-            self.gateway.catalog().state().stream(stream).map(|row| self.gateway.reads().shards_of_stream(row));
+        let shards = self
+            .gateway
+            .catalog()
+            .state()
+            .stream(stream)
+            .map(|row| self.gateway.reads().shards_of_stream(row));
         let shards = shards.unwrap_or_default();
         let holdings = Arc::new(self.gateway.reads().held_elsewhere(stream, &shards, None).await);
         self.shared.holdings.lock().insert(stream, (Instant::now(), holdings.clone()));

@@ -20,8 +20,8 @@ use tonic::client::Grpc;
 use tonic::service::Routes;
 use tower::Layer as _;
 
-use meridian_gateway::admission::credentials::CallerRefused;
 use meridian_gateway::Gateway;
+use meridian_gateway::admission::credentials::CallerRefused;
 use meridian_gateway::gateway::caller::{Caller, KnownBy, LoggedIn};
 use meridian_gateway::publish::durability::FramePlace;
 use meridian_reads::elsewhere::Holdings;
@@ -77,7 +77,9 @@ impl Guests {
                 let principal = self.groups.gateway().log_in_as(name, from)?;
                 Some((principal.clone(), LoggedIn::Certificate(principal)))
             }
-            (None, None) => return Err(self.groups.gateway().refuse_login(CallerRefused::NothingShown, from)),
+            (None, None) => {
+                return Err(self.groups.gateway().refuse_login(CallerRefused::NothingShown, from));
+            }
         };
         self.guest(from, login)
     }

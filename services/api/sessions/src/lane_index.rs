@@ -47,11 +47,7 @@ impl Guest {
             let there = |node, _| async move {
                 Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))
             };
-            reads
-                .gather_all([shard], here, there)
-                .await?
-                .pop()
-                .ok_or_else(|| reads.shard_unreachable(shard))
+            reads.gather_all([shard], here, there).await?.pop().ok_or_else(|| reads.shard_unreachable(shard))
         };
         found.await.map_err(|error| self.0.looks.refused(error))
     }

@@ -8,8 +8,8 @@ use meridian_wire::Reason;
 use super::guest::Guest;
 use meridian_gateway::gateway::quota_table::account::Payer;
 use meridian_gateway::gateway::quota_table::limit::{FETCHING, Limit, PUBLISHING};
-use meridian_gateway::quotas::holding::HELD_AT_MOST;
 use meridian_gateway::quotas::counting::count_read;
+use meridian_gateway::quotas::holding::HELD_AT_MOST;
 
 /// How long a guest that is far over a quota, or has one connection too many, waits before the next check.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,13 +22,13 @@ use super::guest::Guest;
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::quota_table::limit::FETCHING;
 use meridian_gateway::quotas::holding::HELD_AT_MOST;
+use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::elsewhere::Lacking;
 use meridian_reads::extents::Extent;
 use meridian_reads::gather::Gathered;
 use meridian_reads::lane_read::{LaneBatch, damaged, read_with_room};
 use meridian_reads::lane_watch::{Grown, GrowthWatch};
 use meridian_reads::own_replicas::blocking;
-use meridian_reads::anywhere::read_anywhere;
 
 /// Read of a lane at once.
 const AT_ONCE: usize = 4 << 20;
@@ -153,7 +153,8 @@ impl Guest {
             // Who waits for one of the others is told at once, and finds nothing.
             read_to.clear();
         }
-        let applied = |lane: &Lane| Some(gateway.host().get(gateway.reads().shard_of(*lane)?)?.progress().applied);
+        let applied =
+            |lane: &Lane| Some(gateway.host().get(gateway.reads().shard_of(*lane)?)?.progress().applied);
         read_to.extend(lanes.iter().filter_map(|lane| Some((*lane, applied(lane)?))));
     }
 
@@ -293,157 +294,160 @@ async fn until_any_of(mut watch: GrowthWatch, wanted: &BTreeSet<Lane>) {
     }
 }
 
+/// Whether readers of a lane are served by this node's own replica.
+fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
+    gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves(shard))
+}
 
-    /// Whether readers of a lane are served by this node's own replica.
-    fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
-        gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves(shard))
+/// What a reader of committed events is told with these batches. `is_blocked`: it has reached an open transaction.
+fn transactions_to_report(
+    gateway: &Gateway,
+    lane: Lane,
+    is_blocked: bool,
+    batches: &[LaneBatch],
+) -> Vec<(State, Offset)> {
+    let (placement, now) = (gateway.region().placement(), gateway.clock().now());
+    let mut found = Vec::new();
+    if is_blocked && is_stalled(gateway, lane) {
+        // One notice for each lane, wherever the reader waits.
+        found.push((State::Stalled, Offset::ZERO));
     }
+    for batch in batches.iter().filter(|batch| batch.fate == Fate::Unknown) {
+        // There is no skip if the marker was lost, or the origin was restored.
+        let skip = placement.skips_of(lane).find(|skip| (skip.first..skip.next).contains(&batch.base));
+        found.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first)));
+    }
+    found.dedup();
+    for skip in placement.skips_of(lane) {
+        if skip.committed_at.is_some_and(|at| now.0.saturating_sub(at.0) < COMMIT_REPORTED_FOR_MS) {
+            found.push((State::Committed, skip.first));
+        }
+    }
+    found
+}
 
-    /// What a reader of committed events is told with these batches. `is_blocked`: it has reached an open transaction.
-    fn transactions_to_report(
-        gateway: &Gateway,
-        lane: Lane,
-        is_blocked: bool,
-        batches: &[LaneBatch],
-    ) -> Vec<(State, Offset)> {
-        let (placement, now) = (gateway.region().placement(), gateway.clock().now());
-        let mut found = Vec::new();
-        if is_blocked && is_stalled(gateway, lane) {
-            // One notice for each lane, wherever the reader waits.
-            found.push((State::Stalled, Offset::ZERO));
-        }
-        for batch in batches.iter().filter(|batch| batch.fate == Fate::Unknown) {
-            // There is no skip if the marker was lost, or the origin was restored.
-            let skip = placement.skips_of(lane).find(|skip| (skip.first..skip.next).contains(&batch.base));
-            found.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first)));
-        }
-        found.dedup();
-        for skip in placement.skips_of(lane) {
-            if skip.committed_at.is_some_and(|at| now.0.saturating_sub(at.0) < COMMIT_REPORTED_FOR_MS) {
-                found.push((State::Committed, skip.first));
+/// Whether the lane's open transactions wait for an unreachable origin. Only a node with a replica knows whether a relay still feeds it.
+fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
+    let (notes, has_replica) = (gateway.reads().world_notes(), serves_lane(gateway, lane));
+    let now = notes.now();
+    let stalls = notes.stalls.lock();
+    match has_replica {
+        true => stalls.stalled_for(lane, now).is_some(),
+        false => stalls.is_unreachable(lane.origin.region, now),
+    }
+}
+
+/// Where a lane begins for readers: what was trimmed is gone at once, though its place is freed later.
+fn first_kept(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
+    start.max(gateway.reads().first_untrimmed(lane).min(end))
+}
+
+fn lane_unreachable(gateway: &Gateway, lane: Lane) -> ApiError {
+    gateway
+        .reads()
+        .shard_of(lane)
+        .map_or_else(|| gateway.not_ready(), |shard| gateway.reads().shard_unreachable(shard))
+}
+
+/// Where lanes begin and end in this node's replicas.
+async fn ends_here(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
+    let (reader, asked) = (gateway.host().reader(), lanes.clone());
+    let read = blocking(move || {
+        let ends = |lane: Lane| {
+            // Nothing was ever written to one that is not there.
+            let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
+            Ok((lane, Ok((state.start, reader.stable(lane, &state)?, state.end))))
+        };
+        asked.into_iter().map(ends).collect::<Result<BTreeMap<Lane, Ends>, ReadError>>()
+    });
+    read.await.unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
+}
+
+/// The same at other nodes. Those that nobody in reach serves are not in it.
+async fn ends_elsewhere(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
+    let mut by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
+    lanes.into_iter().for_each(|lane| by_stream.entry(lane.stream).or_default().push(lane));
+    let mut ends = BTreeMap::new();
+    for (stream, lanes) in by_stream {
+        let shards: BTreeSet<ShardId> =
+            lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane)).collect();
+        match gateway.reads().extents_in_reach(stream, shards, None, Duration::ZERO).await {
+            Ok(gathered) => {
+                let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
+                ends.extend(
+                    known
+                        .into_iter()
+                        .map(|(lane, extent)| (lane, Ok((extent.start, extent.stable, extent.end)))),
+                );
             }
-        }
-        found
-    }
-
-    /// Whether the lane's open transactions wait for an unreachable origin. Only a node with a replica knows whether a relay still feeds it.
-    fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
-        let (notes, has_replica) = (gateway.reads().world_notes(), serves_lane(gateway, lane));
-        let now = notes.now();
-        let stalls = notes.stalls.lock();
-        match has_replica {
-            true => stalls.stalled_for(lane, now).is_some(),
-            false => stalls.is_unreachable(lane.origin.region, now),
+            Err(error) => ends.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
         }
     }
+    ends
+}
 
-    /// Where a lane begins for readers: what was trimmed is gone at once, though its place is freed later.
-    fn first_kept(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
-        start.max(gateway.reads().first_untrimmed(lane).min(end))
+async fn extents_now(
+    gateway: &Gateway,
+    row: &StreamRow,
+    since: Option<Timestamp>,
+) -> Result<Vec<LaneExtent>, ApiError> {
+    let (state, home) = (gateway.catalog().state(), gateway.host().home());
+    let partitions = || (0..row.settings.partitions).map(Partition);
+    let lanes: Vec<Lane> = state
+        .regions()
+        .flat_map(|region| region.origins())
+        .flat_map(|origin| partitions().map(move |partition| Lane { stream: row.id, partition, origin }))
+        .collect();
+    let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
+    let (own, others): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
+        shards.partition(|shard| shard.origin == home);
+    let mut confirmed = gateway.reads().confirmed(row.id, own.clone()).await?;
+    if since.is_some() {
+        confirmed = gateway.reads().extents(row.id, own, since).await?;
     }
-
-    fn lane_unreachable(gateway: &Gateway, lane: Lane) -> ApiError {
-        gateway.reads().shard_of(lane).map_or_else(|| gateway.not_ready(), |shard| gateway.reads().shard_unreachable(shard))
-    }
-
-    /// Where lanes begin and end in this node's replicas.
-    async fn ends_here(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
-        let (reader, asked) = (gateway.host().reader(), lanes.clone());
-        let read = blocking(move || {
-            let ends = |lane: Lane| {
-                // Nothing was ever written to one that is not there.
-                let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
-                Ok((lane, Ok((state.start, reader.stable(lane, &state)?, state.end))))
+    let mut gathered = gateway.reads().extents_in_reach(row.id, others, since, Duration::ZERO).await?;
+    gathered.parts.push(confirmed);
+    let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
+    // Events that this region should have, but has not, are not to be skipped by starting after them.
+    let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
+        missed.lane == *lane && (since.is_some() || missed.first < extent.start)
+    };
+    let has_gaps =
+        gateway.reads().missed_of(row.id).iter().any(|gap| known.iter().any(|one| is_affected(one, gap)));
+    let lacking =
+        &if has_gaps { gateway.reads().lacking_since(row.id, since).await } else { Lacking::default() };
+    let exact =
+        futures::stream::iter(known).map(|(lane, Extent { start, end, at, stable, bytes, .. })| async move {
+            let kept = first_kept(gateway, lane, start, end);
+            let (start, at) = (lacking.first_available(lane, kept), at.max(kept));
+            let at = match (since, lacking.begin(lane, at).max(start)) {
+                (Some(_), earlier) if earlier < at => Some(earlier),
+                (Some(since), _) if at < end => Some(first_from(gateway, lane, at, since).await?),
+                _ => None,
             };
-            asked.into_iter().map(ends).collect::<Result<BTreeMap<Lane, Ends>, ReadError>>()
+            Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(kept), at, bytes })
         });
-        read.await.unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
-    }
+    exact.buffered(TIMES).collect::<Vec<_>>().await.into_iter().collect()
+}
 
-    /// The same at other nodes. Those that nobody in reach serves are not in it.
-    async fn ends_elsewhere(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
-        let mut by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
-        lanes.into_iter().for_each(|lane| by_stream.entry(lane.stream).or_default().push(lane));
-        let mut ends = BTreeMap::new();
-        for (stream, lanes) in by_stream {
-            let shards: BTreeSet<ShardId> = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane)).collect();
-            match gateway.reads().extents_in_reach(stream, shards, None, Duration::ZERO).await {
-                Ok(gathered) => {
-                    let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-                    ends.extend(
-                        known
-                            .into_iter()
-                            .map(|(lane, extent)| (lane, Ok((extent.start, extent.stable, extent.end)))),
-                    );
-                }
-                Err(error) => ends.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
-            }
-        }
-        ends
-    }
-
-    async fn extents_now(
-        gateway: &Gateway,
-        row: &StreamRow,
-        since: Option<Timestamp>,
-    ) -> Result<Vec<LaneExtent>, ApiError> {
-        let (state, home) = (gateway.catalog().state(), gateway.host().home());
-        let partitions = || (0..row.settings.partitions).map(Partition);
-        let lanes: Vec<Lane> = state
-            .regions()
-            .flat_map(|region| region.origins())
-            .flat_map(|origin| partitions().map(move |partition| Lane { stream: row.id, partition, origin }))
-            .collect();
-        let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
-        let (own, others): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
-            shards.partition(|shard| shard.origin == home);
-        let mut confirmed = gateway.reads().confirmed(row.id, own.clone()).await?;
-        if since.is_some() {
-            confirmed = gateway.reads().extents(row.id, own, since).await?;
-        }
-        let mut gathered = gateway.reads().extents_in_reach(row.id, others, since, Duration::ZERO).await?;
-        gathered.parts.push(confirmed);
-        let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-        // Events that this region should have, but has not, are not to be skipped by starting after them.
-        let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
-            missed.lane == *lane && (since.is_some() || missed.first < extent.start)
-        };
-        let has_gaps = gateway.reads().missed_of(row.id).iter().any(|gap| known.iter().any(|one| is_affected(one, gap)));
-        let lacking = &if has_gaps { gateway.reads().lacking_since(row.id, since).await } else { Lacking::default() };
-        let exact = futures::stream::iter(known).map(
-            |(lane, Extent { start, end, at, stable, bytes, .. })| async move {
-                let kept = first_kept(gateway, lane, start, end);
-                let (start, at) = (lacking.first_available(lane, kept), at.max(kept));
-                let at = match (since, lacking.begin(lane, at).max(start)) {
-                    (Some(_), earlier) if earlier < at => Some(earlier),
-                    (Some(since), _) if at < end => Some(first_from(gateway, lane, at, since).await?),
-                    _ => None,
-                };
-                Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(kept), at, bytes })
-            },
-        );
-        exact.buffered(TIMES).collect::<Vec<_>>().await.into_iter().collect()
-    }
-
-    /// The first event at a time or later, in a lane whose batch at `at` is the first to have one.
-    async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
-        let read = || read_anywhere(gateway.reads(), lane, at, 1);
-        let (batches, _, _room) = read_with_room(&gateway.budgets().delivery, 1, read).await?;
-        let Some(LaneBatch { base, batch, .. }) =
-            batches.into_iter().find(|batch| batch.events > 0 && !batch.is_hidden())
-        else {
-            return Ok(at);
-        };
-        let _opened = gateway.budgets().opened.acquire(BATCH_BYTES as u64).await;
-        let find = move || {
-            let mut records = decode(outside_transaction(batch), &Limits::STORED)
-                .map_err(|error| damaged(lane, base, &error))?;
-            let found = records.find(|record| record.offset >= at && record.event.timestamp >= since);
-            Ok::<_, ApiError>(found.map_or(at, |record| record.offset))
-        };
-        tokio::task::spawn_blocking(find).await.map_err(|_| gateway.not_ready())?
-    }
-
+/// The first event at a time or later, in a lane whose batch at `at` is the first to have one.
+async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
+    let read = || read_anywhere(gateway.reads(), lane, at, 1);
+    let (batches, _, _room) = read_with_room(&gateway.budgets().delivery, 1, read).await?;
+    let Some(LaneBatch { base, batch, .. }) =
+        batches.into_iter().find(|batch| batch.events > 0 && !batch.is_hidden())
+    else {
+        return Ok(at);
+    };
+    let _opened = gateway.budgets().opened.acquire(BATCH_BYTES as u64).await;
+    let find = move || {
+        let mut records = decode(outside_transaction(batch), &Limits::STORED)
+            .map_err(|error| damaged(lane, base, &error))?;
+        let found = records.find(|record| record.offset >= at && record.event.timestamp >= since);
+        Ok::<_, ApiError>(found.map_or(at, |record| record.offset))
+    };
+    tokio::task::spawn_blocking(find).await.map_err(|_| gateway.not_ready())?
+}
 
 /// The extents of lanes. One that is not named is empty, unless its shard was not asked.
 fn by_lane(

@@ -12,11 +12,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::metrics::Metrics;
 use crate::byte_budget::{ByteBudget, RETRY_AFTER};
 use crate::call_limits::Call;
 use crate::connections::Connection;
 use crate::exchange::Unsent;
+use crate::metrics::Metrics;
 use crate::request_body::RequestBody;
 use crate::request_messages::RequestMessages;
 use crate::response_body::ResponseBody;

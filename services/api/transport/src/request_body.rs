@@ -17,9 +17,9 @@ use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::metrics::Metrics;
 use crate::byte_budget::{ByteBudget, BytePermit, RETRY_AFTER};
 use crate::call_limits::Call;
+use crate::metrics::Metrics;
 use crate::request_messages::{RequestMessage, RequestMessages};
 
 /// A message must be complete within this after its permit was given, and a second more for each mebibyte; so must a
@@ -29,11 +29,8 @@ const MESSAGE_WITHIN: Duration = Duration::from_secs(10);
 const NEWS: [u8; GRPC_PREFIX] = [0; GRPC_PREFIX];
 
 fn too_late() -> ApiError {
-    ApiError::new(
-        Reason::Overloaded,
-        "timed out receiving the request message from the client; try again",
-    )
-    .retry_after(RETRY_AFTER)
+    ApiError::new(Reason::Overloaded, "timed out receiving the request message from the client; try again")
+        .retry_after(RETRY_AFTER)
 }
 
 /// A gRPC message's flag and length, as far as received.

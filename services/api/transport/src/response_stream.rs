@@ -9,8 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::metrics::Metrics;
 use crate::exchange::Reset;
+use crate::metrics::Metrics;
 
 /// The sending side. Dropped without [`ResponseStream::end`], the stream ends with OK.
 pub struct ResponseStream<T> {

@@ -26,7 +26,7 @@ pub fn page() -> String {
     let old = old.into_iter().map(|MetricRow { name, kind, renamed, .. }| {
         [format!("`{name}`"), kind, format!("`{}`", renamed.unwrap_or_default())]
     });
-    head("Metrics", "`services/api/gateway/src/metrics/table.rs`")
+    head("Metrics", "`services/api/transport/src/metrics/table.rs`")
         + ABOUT
         + &table(["metric", "type", "labels", "meaning"], now)
         + OLD

@@ -1,12 +1,12 @@
 //! What the limits of a configuration add up to.
 
-use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, OPENED_BYTES, USAGE_BYTES};
-use meridian_reads::reads::DIGEST_BYTES;
-use meridian_groups::runtime::memory::GROUPS_BEYOND_LIMIT;
-use meridian_gateway::gateway::quota_table::HELD_BACK_BYTES;
 use meridian_admin::read_server::READ_BYTES;
-use meridian_transport::connections::REFUSED_AT_ONCE;
 use meridian_gateway::gateway::audience::SHARED_ANSWER_BYTES;
+use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, OPENED_BYTES, USAGE_BYTES};
+use meridian_gateway::gateway::quota_table::HELD_BACK_BYTES;
+use meridian_groups::runtime::memory::GROUPS_BEYOND_LIMIT;
+use meridian_reads::reads::DIGEST_BYTES;
+use meridian_transport::connections::REFUSED_AT_ONCE;
 
 use super::telemetry::TRACED_BYTES;
 use super::{ByteSize, NodeConfig};

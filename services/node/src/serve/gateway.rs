@@ -9,14 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use meridian_gateway::browser_calls::BrowserCalls;
-use meridian_transport::connections::{ConnectionPlaces, accept};
-use meridian_gateway::{Environment, Gateway, GatewayConfig};
-use meridian_transport::listener::{HttpLimits, serve as serve_clients};
 use meridian_admin::access::new_key::{allow_scram, until_scram_is_allowed};
 use meridian_admin::admin::Admin;
 use meridian_admin::operate::overview::samples::keep_samples;
 use meridian_gateway::admission::key_use::keep_noting_keys;
+use meridian_gateway::browser_calls::BrowserCalls;
+use meridian_gateway::{Environment, Gateway, GatewayConfig};
 use meridian_groups::forget::keep_logs_of_groups_short;
 use meridian_groups::manager::GroupManager;
 use meridian_groups::queue::wake::keep_queues_going;
@@ -24,10 +22,12 @@ use meridian_metering::billing::state::Billing;
 use meridian_metering::billing::watch::keep_watching_budgets;
 use meridian_metering::quota_task::keep_quotas;
 use meridian_metering::usage::meter::UsageMeter;
+use meridian_mirror::Links;
 use meridian_reads::context::{NodeComponents, NodeContext};
 use meridian_reads::reads::Reads;
-use meridian_mirror::Links;
 use meridian_shard::ShardHost;
+use meridian_transport::connections::{ConnectionPlaces, accept};
+use meridian_transport::listener::{HttpLimits, serve as serve_clients};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
@@ -58,17 +58,17 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(5);
 pub(super) fn services(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, serving: &Serving) -> Admin {
     let limits = &node.config.limits;
     let context = NodeContext::new(NodeComponents {
-            me: node.me.clone(),
-            catalog: node.catalog.clone(),
-            host: host.clone(),
-            links: links.clone(),
-            region: node.region.clone(),
-            channels: node.reads.clone(),
-            board: node.board.clone(),
-            clock: node.clock.clone(),
-            metrics: node.metrics.clone(),
-            traces: node.traces.clone(),
-            surroundings: Arc::new(NodeSurroundings::new(node, serving)),
+        me: node.me.clone(),
+        catalog: node.catalog.clone(),
+        host: host.clone(),
+        links: links.clone(),
+        region: node.region.clone(),
+        channels: node.reads.clone(),
+        board: node.board.clone(),
+        clock: node.clock.clone(),
+        metrics: node.metrics.clone(),
+        traces: node.traces.clone(),
+        surroundings: Arc::new(NodeSurroundings::new(node, serving)),
     });
     let gateway = Gateway::new(
         Reads::new(context, node.config.storage.when_full == WhenFull::DropOldest),
@@ -128,8 +128,7 @@ impl Clients {
         beside.spawn(admin.clone().keep_looking_for_missed());
         beside.spawn(admin.clone().watch_stalls());
         beside.spawn(keep_samples(admin.clone()));
-        let (routes, health) =
-            routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
+        let (routes, health) = routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
         let (open, close) = (CancellationToken::new(), CancellationToken::new());
         let limits = &node.config.limits;
         let window = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);

@@ -7,10 +7,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_sessions::{Arrival, Guests, arrivals};
-use meridian_transport::connections::{ConnectionPlaces, accept};
 use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
+use meridian_sessions::{Arrival, Guests, arrivals};
+use meridian_transport::connections::{ConnectionPlaces, accept};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -16,16 +16,16 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use meridian_admin::access::access_service::AccessApi;
-use meridian_gateway::admission::door::Door;
-use meridian_metering::billing::billing_service::BillingApi;
-use meridian_gateway::event_service::Events;
-use meridian_gateway::Gateway;
 use meridian_admin::admin::Admin;
 use meridian_admin::backup_service::Backups;
-use meridian_groups::group_service::Groups;
-use meridian_groups::queue_service::Queues;
 use meridian_admin::operate::node_proxy::NodeProxy;
 use meridian_admin::streams::stream_service::Streams;
+use meridian_gateway::Gateway;
+use meridian_gateway::admission::door::Door;
+use meridian_gateway::event_service::Events;
+use meridian_groups::group_service::Groups;
+use meridian_groups::queue_service::Queues;
+use meridian_metering::billing::billing_service::BillingApi;
 use meridian_transport::call_limits::MESSAGE_BYTES;
 
 /// Names for health checks; the first is the whole server.
@@ -82,12 +82,23 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
             .max_encoding_message_size(2 * MESSAGE_BYTES)
     });
     let (manager, billing) = (admin.groups(), admin.billing());
-    let groups = authenticated(gateway, manager, |manager, call| GroupServiceServer::new(Groups(manager.with_gateway(call))));
-    let queues = authenticated(gateway, manager, |manager, call| QueueServiceServer::new(Queues(manager.with_gateway(call))));
-    let billing = authenticated(gateway, billing, |billing, call| BillingServiceServer::new(BillingApi(billing.with_gateway(call))));
-    let streams = authenticated(gateway, admin, |admin, call| StreamServiceServer::new(Streams(admin.with_gateway(call))));
-    let backups = authenticated(gateway, admin, |admin, call| BackupServiceServer::new(Backups(admin.with_gateway(call))));
-    let cluster = authenticated(gateway, admin, |admin, call| NodeProxy::for_clients(admin.with_gateway(call)));
+    let groups = authenticated(gateway, manager, |manager, call| {
+        GroupServiceServer::new(Groups(manager.with_gateway(call)))
+    });
+    let queues = authenticated(gateway, manager, |manager, call| {
+        QueueServiceServer::new(Queues(manager.with_gateway(call)))
+    });
+    let billing = authenticated(gateway, billing, |billing, call| {
+        BillingServiceServer::new(BillingApi(billing.with_gateway(call)))
+    });
+    let streams = authenticated(gateway, admin, |admin, call| {
+        StreamServiceServer::new(Streams(admin.with_gateway(call)))
+    });
+    let backups = authenticated(gateway, admin, |admin, call| {
+        BackupServiceServer::new(Backups(admin.with_gateway(call)))
+    });
+    let cluster =
+        authenticated(gateway, admin, |admin, call| NodeProxy::for_clients(admin.with_gateway(call)));
     let access = Door::new(gateway, |call| AccessServiceServer::new(AccessApi(call)));
     let routes = Routes::new(health_service)
         .add_service(reflection().build_v1()?)
@@ -104,7 +115,11 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
 }
 
 /// Authenticates each call, and serves it with a server that `build` creates from `state` and the caller's gateway.
-fn authenticated<T: Clone, S>(gateway: &Gateway, state: &T, build: fn(&T, Gateway) -> S) -> Door<impl Fn(Gateway) -> S + Clone + use<T, S>> {
+fn authenticated<T: Clone, S>(
+    gateway: &Gateway,
+    state: &T,
+    build: fn(&T, Gateway) -> S,
+) -> Door<impl Fn(Gateway) -> S + Clone + use<T, S>> {
     let state = state.clone();
     Door::new(gateway, move |call| build(&state, call))
 }

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use meridian_tls::ServerTls;
 use meridian_transport::connections::{ConnectionPlaces, accept};
 use meridian_transport::listener::{HttpLimits, serve};
 use meridian_transport::metrics::Metrics;
-use meridian_tls::ServerTls;
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use parking_lot::RwLock;
@@ -60,7 +60,9 @@ impl WaitReason {
                 let kafka_port = config.listen.kafka.map(|address| address.port());
                 serve(incoming, tls, service, http, kafka_port, CancellationToken::new()).await;
             }
-            Err(error) => tracing::warn!(%error, "cannot start reporting this node's startup status to clients"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start reporting this node's startup status to clients")
+            }
         }
         pending().await
     }

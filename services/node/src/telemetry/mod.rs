@@ -18,10 +18,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use meridian_batch::{Limits, MaybeTraces, SampledEvent, Step, TakenStep, sampled};
-use meridian_transport::metrics::{Metrics, TraceLabel};
 use meridian_gateway::gateway::stream_counts::name_of_stream;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
+use meridian_transport::metrics::{Metrics, TraceLabel};
 use meridian_types::{Lane, Offset};
 use opentelemetry::trace::{Span as _, Tracer as _, TracerProvider as _};
 use opentelemetry::{Context, KeyValue};

@@ -16,12 +16,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use super::pages::page;
+use crate::access::new_key::to_be_stored;
+use meridian_gateway::Gateway;
 use meridian_gateway::audit::asked::NewKey;
 use meridian_gateway::audit::changes::Ended;
-use meridian_gateway::Gateway;
 use meridian_gateway::gateway::caller::{Caller, KnownBy};
 use meridian_transport::connections::Connection;
-use crate::access::new_key::to_be_stored;
 
 /// Grants that WhoAmI tells.
 const GRANTS: usize = 1000;
@@ -45,8 +45,9 @@ fn read_token<T: FromStr>(token: &str) -> Result<Option<T>, ApiError> {
 }
 
 fn read_grant(grant: Option<v1::Grant>) -> Result<Grant, ApiError> {
-    let grant =
-        grant.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "invalid request: the `grant` field is required"))?;
+    let grant = grant.ok_or_else(|| {
+        ApiError::new(Reason::InvalidArgument, "invalid request: the `grant` field is required")
+    })?;
     Ok(Grant {
         principal: read(&grant.principal)?,
         role: read(&grant.role)?,
@@ -77,33 +78,31 @@ fn key_message(key: &StoredKey) -> v1::ApiKey {
     }
 }
 
-
-    /// Makes the holder of a key an owner of the cluster, beside those that it has.
-    ///
-    /// # Errors
-    /// The catalog cannot be changed now, or refuses.
-    pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
-        gateway.raise_feature_level(ACCESS).await?;
-        let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
-        let (on, details) =
-            (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
-        let key = to_be_stored(gateway, key, principal, None).await?;
-        let made = async {
-            for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
-                gateway.propose_change(Change::ChangeAccess(change)).await?;
-            }
-            Ok(())
-        };
-        if !gateway.keeps_audit() {
-            return made.await;
+/// Makes the holder of a key an owner of the cluster, beside those that it has.
+///
+/// # Errors
+/// The catalog cannot be changed now, or refuses.
+pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
+    gateway.raise_feature_level(ACCESS).await?;
+    let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
+    let (on, details) =
+        (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
+    let key = to_be_stored(gateway, key, principal, None).await?;
+    let made = async {
+        for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
+            gateway.propose_change(Change::ChangeAccess(change)).await?;
         }
-        // It comes from a file and not by a call.
-        let call = Some("auth new-owner".to_owned());
-        let event = AuditEvent { call, on, details, ..gateway.audit_event(AuditStage::Requested) };
-        // Once in a cluster's life: the node's start is not to be larger for it.
-        Box::pin(gateway.recorded(event, made, Ended::of)).await?
+        Ok(())
+    };
+    if !gateway.keeps_audit() {
+        return made.await;
     }
-
+    // It comes from a file and not by a call.
+    let call = Some("auth new-owner".to_owned());
+    let event = AuditEvent { call, on, details, ..gateway.audit_event(AuditStage::Requested) };
+    // Once in a cluster's life: the node's start is not to be larger for it.
+    Box::pin(gateway.recorded(event, made, Ended::of)).await?
+}
 
 impl AccessApi {
     /// Changes who may do what, and waits until the nodes in reach know of it. False: it was so already.

@@ -13,48 +13,38 @@ use meridian_gateway::Gateway;
 /// How often it is looked whether all nodes know SCRAM.
 const AGAIN: Duration = Duration::from_secs(1);
 
+/// See the module.
+///
+/// # Errors
+/// The node ends.
+pub(super) async fn to_be_stored(
+    gateway: &Gateway,
+    key: &ApiKey,
+    principal: PrincipalName,
+    expires_at: Option<Timestamp>,
+) -> Result<StoredKey, ApiError> {
+    let scram = if gateway.catalog().state().feature_level() >= SCRAM {
+        let (key, principal) = (key.clone(), principal.clone());
+        let made = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
+        Some(made.map_err(|error| {
+            ApiError::new(Reason::Internal, format!("failed to create the API key: {error}"))
+        })?)
+    } else {
+        None
+    };
+    let (id, hash, created_at) = (key.id(), key.hash(), gateway.clock().now());
+    Ok(StoredKey { id, principal, hash, scram: scram.map(Box::new), created_at, expires_at, last_used: None })
+}
 
-    /// See the module.
-    ///
-    /// # Errors
-    /// The node ends.
-    pub(super) async fn to_be_stored(
-        gateway: &Gateway,
-        key: &ApiKey,
-        principal: PrincipalName,
-        expires_at: Option<Timestamp>,
-    ) -> Result<StoredKey, ApiError> {
-        let scram = if gateway.catalog().state().feature_level() >= SCRAM {
-            let (key, principal) = (key.clone(), principal.clone());
-            let made = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
-            Some(made.map_err(|error| {
-                ApiError::new(Reason::Internal, format!("failed to create the API key: {error}"))
-            })?)
-        } else {
-            None
-        };
-        let (id, hash, created_at) = (key.id(), key.hash(), gateway.clock().now());
-        Ok(StoredKey {
-            id,
-            principal,
-            hash,
-            scram: scram.map(Box::new),
-            created_at,
-            expires_at,
-            last_used: None,
-        })
+/// Has keys that are made from now on sign in by SCRAM too. False: not yet, for a node does not know it or the catalog has no leader.
+pub async fn allow_scram(gateway: &Gateway) -> bool {
+    let raised = gateway.raise_feature_level(SCRAM).await;
+    raised.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
+}
+
+/// The same, until it is so.
+pub async fn until_scram_is_allowed(gateway: &Gateway) {
+    while !allow_scram(gateway).await {
+        tokio::time::sleep(AGAIN).await;
     }
-
-    /// Has keys that are made from now on sign in by SCRAM too. False: not yet, for a node does not know it or the catalog has no leader.
-    pub async fn allow_scram(gateway: &Gateway) -> bool {
-        let raised = gateway.raise_feature_level(SCRAM).await;
-        raised.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
-    }
-
-    /// The same, until it is so.
-    pub async fn until_scram_is_allowed(gateway: &Gateway) {
-        while !allow_scram(gateway).await {
-            tokio::time::sleep(AGAIN).await;
-        }
-    }
-
+}

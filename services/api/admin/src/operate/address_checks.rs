@@ -26,8 +26,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::admin::Admin;
-use meridian_transport::metrics::AddressLabel;
 use crate::operate::node_proxy::causes;
+use meridian_transport::metrics::AddressLabel;
 
 /// How often a node asks once it has an answer; before that, with a backoff from `ASK_FIRST`.
 const ASK_EVERY: Duration = Duration::from_secs(60);

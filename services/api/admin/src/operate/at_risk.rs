@@ -8,10 +8,10 @@ use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
 use crate::operate::gauges::show_at_risk;
-use meridian_reads::backlog::{AtRisk, add_backlog, add_risk};
-use meridian_reads::gather::{Gathered, not_here};
 use meridian_reads::backlog::at_risk_here;
 use meridian_reads::backlog::read_at_risk;
+use meridian_reads::backlog::{AtRisk, add_backlog, add_risk};
+use meridian_reads::gather::{Gathered, not_here};
 
 /// How often the ends of this region's shards are noted.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -68,7 +68,8 @@ impl Admin {
             let not_here = not_here(&answer.not_here);
             Ok(((answer.outbound, answer.at_risk.unwrap_or_default()), not_here))
         };
-        let Gathered { mut parts, missing } = self.reads().gather(shards, Duration::ZERO, here, there).await?;
+        let Gathered { mut parts, missing } =
+            self.reads().gather(shards, Duration::ZERO, here, there).await?;
         // So that each region has a row.
         parts.push(read_at_risk(self.reads(), &[]));
         let (links, mut at_risk) = add_up(parts);

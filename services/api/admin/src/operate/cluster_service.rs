@@ -10,11 +10,11 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
-use meridian_reads::digest_progress::DigestProgress;
-use meridian_reads::digests::{ranges_of, unknown_writer};
+use crate::digest_stream::{DigestAnswers, tell_digests};
 use crate::operate::overview::get_node::node_sheet;
 use crate::operate::overview::get_world::world;
-use crate::digest_stream::{DigestAnswers, tell_digests};
+use meridian_reads::digest_progress::DigestProgress;
+use meridian_reads::digests::{ranges_of, unknown_writer};
 use meridian_reads::node_word::inbound_links;
 
 /// Implements ClusterService.
@@ -77,7 +77,8 @@ impl Cluster {
             LaneRange { lane, start: Offset(request.start), end: Offset(request.end), of_batches: false };
         let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
         let here = |_| self.0.reads().digest_here(range);
-        let there = |node, _| async move { Ok((self.0.reads().peers().digest(node, range).await?, BTreeSet::new())) };
+        let there =
+            |node, _| async move { Ok((self.0.reads().peers().digest(node, range).await?, BTreeSet::new())) };
         let digest = self.0.reads().gather_all([shard], here, there).await?.pop();
         digest.ok_or_else(|| ApiError::new(Reason::Internal, "no node returned a digest"))
     }

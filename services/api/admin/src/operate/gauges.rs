@@ -12,57 +12,55 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{Atomic, Gauge};
 
 use crate::admin::Admin;
-use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SetCounter as _, SourceLabel};
 use crate::operate::group_gauges::collect_groups;
+use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SetCounter as _, SourceLabel};
 
+/// Sets all that this node knows of the cluster.
+pub async fn collect_metrics(admin: &Admin) {
+    let metrics = admin.metrics();
+    admin.collect_at_risk().await;
+    collect_shards(admin);
+    admin.collect_addresses();
+    admin.collect_gaps();
+    collect_groups(admin).await;
+    show_links(metrics, &admin.links().statuses());
+    admin.gateway().stream_counts().show(&admin.catalog().state(), metrics);
+    show_group(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
+    let (status, leader) = admin.region().group();
+    show_group(metrics, "placement", &status, leader);
+    let in_hand = whole(admin.gateway().request_budget().taken());
+    metrics.requests_in_hand_bytes.set(in_hand);
+    metrics.request_bytes_in_hand.set(in_hand);
+}
 
-    /// Sets all that this node knows of the cluster.
-    pub async fn collect_metrics(admin: &Admin) {
-        let metrics = admin.metrics();
-        admin.collect_at_risk().await;
-        collect_shards(admin);
-        admin.collect_addresses();
-        admin.collect_gaps();
-        collect_groups(admin).await;
-        show_links(metrics, &admin.links().statuses());
-        admin.gateway().stream_counts().show(&admin.catalog().state(), metrics);
-        show_group(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
-        let (status, leader) = admin.region().group();
-        show_group(metrics, "placement", &status, leader);
-        let in_hand = whole(admin.gateway().request_budget().taken());
-        metrics.requests_in_hand_bytes.set(in_hand);
-        metrics.request_bytes_in_hand.set(in_hand);
+/// Damage is not counted of shards whose replicas are all elsewhere.
+fn collect_shards(admin: &Admin) {
+    let metrics = admin.metrics();
+    let (mut damaged, mut quarantined, mut repaired, mut stored) = (0, 0, 0, 0);
+    for shard in admin.host().all() {
+        let progress = shard.progress();
+        damaged += i64::from(progress.damaged && !admin.is_placed_elsewhere(shard.id));
+        stored += progress.totals.bytes;
+        let (still, mended) = shard.quarantined();
+        quarantined += still;
+        repaired += mended;
     }
-
-    /// Damage is not counted of shards whose replicas are all elsewhere.
-    fn collect_shards(admin: &Admin) {
-        let metrics = admin.metrics();
-        let (mut damaged, mut quarantined, mut repaired, mut stored) = (0, 0, 0, 0);
-        for shard in admin.host().all() {
-            let progress = shard.progress();
-            damaged += i64::from(progress.damaged && !admin.is_placed_elsewhere(shard.id));
-            stored += progress.totals.bytes;
-            let (still, mended) = shard.quarantined();
-            quarantined += still;
-            repaired += mended;
-        }
-        metrics.damaged_shards.set(damaged);
-        metrics.quarantined_frames.set(whole(quarantined));
-        metrics.frame_repairs.set(repaired);
-        metrics.repaired_frames.set(whole(repaired));
-        metrics.stored_bytes.set(whole(stored));
-        metrics.leaderless_shards.set(whole(admin.region().leaderless()));
-        metrics.disk_full.set(i64::from(admin.host().is_full()));
-        let volume = admin.host().volume_use();
-        metrics.volume_size_bytes.set(whole(volume.bytes));
-        metrics.volume_dead_bytes.set(whole(volume.dead_bytes));
-        metrics.volume_written_bytes.set(volume.written_bytes);
-        metrics.volume_reused_files.set(volume.reused_files);
-        let reader = admin.host().reader();
-        metrics.held_bytes.set(whole(reader.held().bytes()));
-        metrics.held_limit_bytes.set(whole(reader.held().most_bytes()));
-    }
-
+    metrics.damaged_shards.set(damaged);
+    metrics.quarantined_frames.set(whole(quarantined));
+    metrics.frame_repairs.set(repaired);
+    metrics.repaired_frames.set(whole(repaired));
+    metrics.stored_bytes.set(whole(stored));
+    metrics.leaderless_shards.set(whole(admin.region().leaderless()));
+    metrics.disk_full.set(i64::from(admin.host().is_full()));
+    let volume = admin.host().volume_use();
+    metrics.volume_size_bytes.set(whole(volume.bytes));
+    metrics.volume_dead_bytes.set(whole(volume.dead_bytes));
+    metrics.volume_written_bytes.set(volume.written_bytes);
+    metrics.volume_reused_files.set(volume.reused_files);
+    let reader = admin.host().reader();
+    metrics.held_bytes.set(whole(reader.held().bytes()));
+    metrics.held_limit_bytes.set(whole(reader.held().most_bytes()));
+}
 
 /// What would be lost with a region.
 pub(crate) fn show_at_risk(metrics: &Metrics, region: &str, at_risk: &AtRisk) {

@@ -13,9 +13,9 @@ use meridian_wire::v1::ask_group_request::Ask;
 use meridian_wire::v1::{GetGroupRequest, GroupLag, QueueCounts};
 use tokio::time::{Instant, timeout_at};
 
-use meridian_groups::runtime::coordinator::{Cell, Coordinator};
 use crate::admin::Admin;
 use meridian_gateway::gateway::stream_counts::name_of_stream;
+use meridian_groups::runtime::coordinator::{Cell, Coordinator};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
 /// So many are shown.
@@ -45,66 +45,66 @@ struct Figures {
     queue: Option<QueueCounts>,
 }
 
-
-    /// Sets the gauges of groups and queues.
-    pub(super) async fn collect_groups(admin: &Admin) {
-        let cells = oldest_groups(admin);
-        let mut refreshes = Vec::new();
-        for (coordinator, id, cell) in &cells {
-            let refresh = refresh_group(admin.clone(), coordinator.clone(), id.clone(), cell.clone());
-            refreshes.push(tokio::spawn(refresh));
-        }
-        let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refreshes)).await;
-        let seen: Vec<Seen> = cells.iter().filter_map(|(_, id, cell)| see(admin, id, cell)).collect();
-        let until = Instant::now() + WITHIN;
-        let looks = futures::stream::iter(seen).map(|seen| async move {
-            let Seen { label, stream, cursor, queue } = seen;
-            let lag = timeout_at(until, admin.groups().group_lag(&stream, &cursor)).await;
-            let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| left(&lag, queue.as_ref()));
-            Figures { label, lag, queue: queue.map(|(_, counts)| counts) }
-        });
-        let groups: Vec<Figures> = looks.buffer_unordered(LOOKS).collect().await;
-        show(admin.metrics(), &groups);
+/// Sets the gauges of groups and queues.
+pub(super) async fn collect_groups(admin: &Admin) {
+    let cells = oldest_groups(admin);
+    let mut refreshes = Vec::new();
+    for (coordinator, id, cell) in &cells {
+        let refresh = refresh_group(admin.clone(), coordinator.clone(), id.clone(), cell.clone());
+        refreshes.push(tokio::spawn(refresh));
     }
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refreshes)).await;
+    let seen: Vec<Seen> = cells.iter().filter_map(|(_, id, cell)| see(admin, id, cell)).collect();
+    let until = Instant::now() + WITHIN;
+    let looks = futures::stream::iter(seen).map(|seen| async move {
+        let Seen { label, stream, cursor, queue } = seen;
+        let lag = timeout_at(until, admin.groups().group_lag(&stream, &cursor)).await;
+        let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| left(&lag, queue.as_ref()));
+        Figures { label, lag, queue: queue.map(|(_, counts)| counts) }
+    });
+    let groups: Vec<Figures> = looks.buffer_unordered(LOOKS).collect().await;
+    show(admin.metrics(), &groups);
+}
 
-    /// Learns what only members would otherwise find out: that another region has taken the group over, or that events were dropped.
-    async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<Cell>) {
-        let is_global =
-            cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
-        if is_global && admin.groups().ask_group(&id, Vec::new(), Ask::Get(GetGroupRequest::default())).await.is_err() {
-            return;
-        }
-        admin.groups().refresh_retention(&cell).await;
-        Box::pin(admin.groups().skip_hidden_events(&coordinator, &id, &cell)).await;
+/// Learns what only members would otherwise find out: that another region has taken the group over, or that events were dropped.
+async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<Cell>) {
+    let is_global =
+        cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
+    if is_global
+        && admin.groups().ask_group(&id, Vec::new(), Ask::Get(GetGroupRequest::default())).await.is_err()
+    {
+        return;
     }
+    admin.groups().refresh_retention(&cell).await;
+    Box::pin(admin.groups().skip_hidden_events(&coordinator, &id, &cell)).await;
+}
 
-    /// The oldest ones: so a new group takes no other's place.
-    fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<Cell>)> {
-        let mut by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
-        for coordinator in admin.groups().coordinators().all() {
-            by_age.extend(coordinator.cells().into_iter().filter_map(|(id, cell)| {
-                let created = cell.state.get()?.lock().group.as_ref()?.created;
-                Some(((created, id.clone()), (coordinator.clone(), id, cell)))
-            }));
-        }
-        by_age.into_values().take(GROUPS).collect()
+/// The oldest ones: so a new group takes no other's place.
+fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<Cell>)> {
+    let mut by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
+    for coordinator in admin.groups().coordinators().all() {
+        by_age.extend(coordinator.cells().into_iter().filter_map(|(id, cell)| {
+            let created = cell.state.get()?.lock().group.as_ref()?.created;
+            Some(((created, id.clone()), (coordinator.clone(), id, cell)))
+        }));
     }
+    by_age.into_values().take(GROUPS).collect()
+}
 
-    fn see(admin: &Admin, id: &GroupId, cell: &Cell) -> Option<Seen> {
-        let catalog = admin.catalog().state();
-        let stream = catalog.stream(id.stream)?.clone();
-        let label = StreamGroupLabel { stream: name_of_stream(&catalog, id.stream), group: id.name.clone() };
-        // That keeps it in memory. Of a group whose members have all died nobody else may ask, and that is when its lag matters.
-        let state = cell.lock()?;
-        let Some(work) = &state.work else {
-            let cursor = state.group.as_ref()?.cursor(|_| true);
-            return Some(Seen { label, stream, cursor, queue: None });
-        };
-        let done = work.queue.settled_behind().into_values().sum();
-        let counts = work.queue.counts(|stream| catalog.is_deleted(stream));
-        Some(Seen { label, stream, cursor: work.queue.cursor(), queue: Some((done, counts)) })
-    }
-
+fn see(admin: &Admin, id: &GroupId, cell: &Cell) -> Option<Seen> {
+    let catalog = admin.catalog().state();
+    let stream = catalog.stream(id.stream)?.clone();
+    let label = StreamGroupLabel { stream: name_of_stream(&catalog, id.stream), group: id.name.clone() };
+    // That keeps it in memory. Of a group whose members have all died nobody else may ask, and that is when its lag matters.
+    let state = cell.lock()?;
+    let Some(work) = &state.work else {
+        let cursor = state.group.as_ref()?.cursor(|_| true);
+        return Some(Seen { label, stream, cursor, queue: None });
+    };
+    let done = work.queue.settled_behind().into_values().sum();
+    let counts = work.queue.counts(|stream| catalog.is_deleted(stream));
+    Some(Seen { label, stream, cursor: work.queue.cursor(), queue: Some((done, counts)) })
+}
 
 /// Events that are not handled, and the age of the oldest in milliseconds.
 fn left(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {

@@ -3,7 +3,6 @@
 //! Flows in: calls of ClusterService, on whichever node. Flows out: the cluster's state, and changes for the catalog and
 //! placement. Must never carry a change out itself: the groups' leaders do.
 
-pub mod stalled_transactions;
 pub mod address_checks;
 pub mod at_risk;
 pub(crate) mod cluster_service;
@@ -14,3 +13,4 @@ pub(crate) mod nodes;
 pub mod overview;
 pub(crate) mod rows;
 pub(crate) mod shards;
+pub mod stalled_transactions;

@@ -104,18 +104,16 @@ async fn answer_here(
 ) -> Result<Response<Body>, ApiError> {
     let admin = match caller {
         Caller::Client => admin.clone(),
-        Caller::Peer => admin.with_gateway(admin.gateway().admit_passed_on(request.uri().path(), request.headers())?),
+        Caller::Peer => {
+            admin.with_gateway(admin.gateway().admit_passed_on(request.uri().path(), request.headers())?)
+        }
     };
     let Ok(answer) = ClusterServiceServer::new(Cluster(admin)).call(request).await;
     Ok(answer)
 }
 
 /// The other node that a call is for; none: this one.
-fn answering(
-    admin: &Admin,
-    caller: Caller,
-    headers: &HeaderMap,
-) -> Result<Option<Arc<NodeRow>>, ApiError> {
+fn answering(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Option<Arc<NodeRow>>, ApiError> {
     let me = admin.me();
     let named = headers.get(NODE).map(|value| {
         let id = value.to_str().ok().and_then(|text| text.parse().ok()).map(NodeId);
@@ -154,11 +152,7 @@ fn answering(
 }
 
 /// Forwards a call with its headers, the deadline among them.
-async fn pass_on(
-    admin: &Admin,
-    node: &NodeRow,
-    request: Request<Body>,
-) -> Result<Response<Body>, ApiError> {
+async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Result<Response<Body>, ApiError> {
     let unreachable = |why: String| {
         let message = format!(
             "node {} is unreachable from node {} at {} ({why}); check that the unreachable node is \

@@ -12,8 +12,8 @@ use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint, parse_uuid, v1};
 use tokio::time::{Instant, timeout_at};
 
-use meridian_gateway::catalog_changes::SPREAD_DEFAULT;
 use crate::admin::Admin;
+use meridian_gateway::catalog_changes::SPREAD_DEFAULT;
 
 /// How long an operator waits for the catalog.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
@@ -268,7 +268,10 @@ impl Admin {
     }
 
     async fn change_catalog(&self, change: catalog::Change, within: Duration) -> Result<(), ApiError> {
-        self.gateway().commit_change_by(change, within, Instant::now() + within.min(SPREAD_DEFAULT)).await.map(drop)
+        self.gateway()
+            .commit_change_by(change, within, Instant::now() + within.min(SPREAD_DEFAULT))
+            .await
+            .map(drop)
     }
 
     /// Waits until neither Raft group has a node as a member: only then may it be stopped.

@@ -16,12 +16,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::admin::Admin;
-use meridian_transport::metrics::SourceLabel;
-use meridian_reads::own_replicas::blocking;
-use meridian_overview::review_skip;
 use crate::operate::overview::own_region::word_of;
 use meridian_gateway::subscribe::subscription::stalls::describe_skip;
 use meridian_gateway::subscribe::subscription::stalls::describe_transaction;
+use meridian_overview::review_skip;
+use meridian_reads::own_replicas::blocking;
+use meridian_transport::metrics::SourceLabel;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most transactions that a node reports, stalled ones first: the report must fit in a message.
@@ -148,7 +148,12 @@ impl Admin {
                 }
                 let fate = reader.fates(lane, first, next)?.of(producer, first);
                 let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < next);
-                changes.extend(review_skip(skip, is_stored.then_some(fate), admin.reads().is_written(lane), now));
+                changes.extend(review_skip(
+                    skip,
+                    is_stored.then_some(fate),
+                    admin.reads().is_written(lane),
+                    now,
+                ));
             }
             Ok(changes)
         })

@@ -16,10 +16,10 @@ use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use meridian_gateway::admission::admit::settled;
-use crate::admin::Admin;
-use meridian_transport::pages::PageRoom;
 use super::stream_message::message as stream_message;
+use crate::admin::Admin;
+use meridian_gateway::admission::admit::settled;
+use meridian_transport::pages::PageRoom;
 
 /// The time limit of one proposal.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -250,7 +250,6 @@ fn cursor_of(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {
     lanes.iter().for_each(|(lane, next)| cursor.set(lane.origin, lane.partition, *next));
     cursor
 }
-
 
 fn message(state: &Catalog, tenant: &str, deletion: &Deletion, strays: &[Stray]) -> v1::Deletion {
     let region = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();

@@ -12,8 +12,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 
 use crate::admin::Admin;
-use meridian_transport::metrics::RegionLabel;
 use meridian_reads::elsewhere::Holding;
+use meridian_transport::metrics::RegionLabel;
 use meridian_transport::pages::PageRoom;
 
 /// The most rows of an answer.
@@ -93,10 +93,10 @@ impl Admin {
 
     /// Shows how many events this region misses that its readers get from nowhere.
     pub(crate) fn collect_gaps(&self) {
-        let missed = self
-            .reads().standing_gaps()
-            .into_iter()
-            .filter(|(gap, standing)| *standing == Standing::Missed && self.gap_holders().of(gap).is_empty());
+        let missed =
+            self.reads().standing_gaps().into_iter().filter(|(gap, standing)| {
+                *standing == Standing::Missed && self.gap_holders().of(gap).is_empty()
+            });
         let events: u64 = missed.map(|(gap, _)| gap.events()).sum();
         let label = RegionLabel { region: self.me().region.to_string() };
         self.metrics().gap_events.get_or_create(&label).set(i64::try_from(events).unwrap_or(i64::MAX));

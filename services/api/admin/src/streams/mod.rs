@@ -8,5 +8,5 @@ pub mod gaps;
 mod outlook;
 pub(crate) mod retention;
 pub(crate) mod settings;
-pub mod stream_service;
 mod stream_message;
+pub mod stream_service;

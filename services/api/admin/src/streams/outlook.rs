@@ -51,22 +51,26 @@ impl Kept {
     }
 }
 
-
-    /// When a disk of this region is full before anything of a stream goes. `kept`: of the whole stream, as if it were on one node.
-    pub(super) async fn disk_full_at(admin: &Admin, kept: Kept, stream: &StreamRow, now: Timestamp) -> Option<u64> {
-        let home = admin.me().region.as_str();
-        let nodes = admin.node_rows().into_iter().filter(|node| node.region == home);
-        let words = join_all(nodes.map(|node| async move { word_of(admin, &node).await })).await;
-        let placement = admin.region().placement();
-        let shards = admin.reads().shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
-        let (nodes, replicas) = (words.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
-        let on_each = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
-        let kept = Kept { bytes: on_each(kept.bytes), most_bytes: kept.most_bytes.map(on_each), ..kept };
-        let disks = words.into_iter().filter_map(|word| word?.usage);
-        let full = disks.filter_map(|disk| kept.fills(&disk)).min()?;
-        Some(now.0.saturating_add(full))
-    }
-
+/// When a disk of this region is full before anything of a stream goes. `kept`: of the whole stream, as if it were on one node.
+pub(super) async fn disk_full_at(
+    admin: &Admin,
+    kept: Kept,
+    stream: &StreamRow,
+    now: Timestamp,
+) -> Option<u64> {
+    let home = admin.me().region.as_str();
+    let nodes = admin.node_rows().into_iter().filter(|node| node.region == home);
+    let words = join_all(nodes.map(|node| async move { word_of(admin, &node).await })).await;
+    let placement = admin.region().placement();
+    let shards =
+        admin.reads().shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
+    let (nodes, replicas) = (words.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
+    let on_each = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
+    let kept = Kept { bytes: on_each(kept.bytes), most_bytes: kept.most_bytes.map(on_each), ..kept };
+    let disks = words.into_iter().filter_map(|word| word?.usage);
+    let full = disks.filter_map(|disk| kept.fills(&disk)).min()?;
+    Some(now.0.saturating_add(full))
+}
 
 #[cfg(test)]
 mod tests {

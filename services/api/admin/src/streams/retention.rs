@@ -14,14 +14,14 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
+use crate::streams::outlook;
+use crate::streams::outlook::disk_full_at;
+use crate::streams::settings::settings_of;
+use meridian_gateway::subscribe::latest::latest;
+use meridian_gateway::subscribe::uneven_drops::note_uneven_trim;
 use meridian_reads::digests::unknown_writer;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::LaneBatch;
-use crate::streams::outlook;
-use crate::streams::settings::settings_of;
-use crate::streams::outlook::disk_full_at;
-use meridian_gateway::subscribe::latest::latest;
-use meridian_gateway::subscribe::uneven_drops::note_uneven_trim;
 
 /// So many lanes are looked into at the same time.
 const AT_ONCE: usize = 16;
@@ -84,8 +84,9 @@ impl Admin {
     async fn stored_at(&self, lane: Lane, at: Offset) -> Result<Option<Stored>, ApiError> {
         let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
         let here = |_| self.reads().read_here(lane, at, 1);
-        let there =
-            |node, _| async move { Ok((self.reads().peers().read_lane(node, lane, at, 1).await?, BTreeSet::new())) };
+        let there = |node, _| async move {
+            Ok((self.reads().peers().read_lane(node, lane, at, 1).await?, BTreeSet::new()))
+        };
         let read = self.reads().gather_all([shard], here, there).await?.pop();
         Ok(read.and_then(|(batches, _)| batches.iter().find(|batch| batch.events > 0).map(Stored::of)))
     }
@@ -182,7 +183,8 @@ impl Admin {
                 bounds = Bounds { trimmed: Some(cursor_of(&row, &bytes)?), ..Bounds::default() };
             }
             Some(WhatIf::ReceivedBeforeMs(time)) if time > now.0 => {
-                let message = format!("time {time} is in the future: the current time on this node is {}", now.0);
+                let message =
+                    format!("time {time} is in the future: the current time on this node is {}", now.0);
                 return Err(ApiError::new(Reason::InvalidArgument, message));
             }
             Some(WhatIf::ReceivedBeforeMs(time)) => {
@@ -267,7 +269,8 @@ impl Admin {
         let home = self.host().home();
         let going =
             kept.iter().filter(|kept| kept.begins > kept.extent.start && kept.extent.lane.origin == home);
-        let shards: BTreeSet<ShardId> = going.filter_map(|kept| self.reads().shard_of(kept.extent.lane)).collect();
+        let shards: BTreeSet<ShardId> =
+            going.filter_map(|kept| self.reads().shard_of(kept.extent.lane)).collect();
         let mut lacking = BTreeMap::new();
         for shard in shards {
             let (links, _) = self.at_risk_of([shard]).await?;

@@ -12,4 +12,3 @@ pub(crate) fn message(tenant: &str, row: &StreamRow) -> v1::Stream {
         version: row.version,
     }
 }
-

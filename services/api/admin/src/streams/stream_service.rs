@@ -13,12 +13,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use meridian_gateway::catalog_changes::{PROPOSE_WITHIN, SPREAD_DEFAULT};
-use crate::admin::Admin;
-use meridian_transport::pages::PageRoom;
 use super::stream_message::message;
+use crate::admin::Admin;
 use crate::streams::settings::settings_of;
+use meridian_gateway::catalog_changes::{PROPOSE_WITHIN, SPREAD_DEFAULT};
 use meridian_groups::protection::check_no_protected_groups;
+use meridian_transport::pages::PageRoom;
 
 /// How long a call waits at most for other nodes to confirm a change.
 const SPREAD_WITHIN: Duration = Duration::from_secs(5);
@@ -128,7 +128,8 @@ impl Streams {
         let tenant = &principal.tenant_name;
         let sees_all = self.0.gateway().sees(&Resource::Tenant(tenant.clone()));
         let is_listed = |name: &StreamName| {
-            has_part(name.as_str(), &request.name_contains) && (sees_all || self.0.gateway().sees_stream(tenant, name))
+            has_part(name.as_str(), &request.name_contains)
+                && (sees_all || self.0.gateway().sees_stream(tenant, name))
         };
         let listed = |after| {
             let names = state.stream_names(principal.tenant, after);

@@ -166,11 +166,7 @@ impl Gateway {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND.
-    pub fn local_stream(
-        &self,
-        principal: &Principal,
-        name: &StreamName,
-    ) -> Result<Arc<StreamRow>, ApiError> {
+    pub fn local_stream(&self, principal: &Principal, name: &StreamName) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state.stream_named(principal.tenant, name).cloned().ok_or_else(|| {
             let regions: Vec<&str> = state.regions().map(|region| region.name.as_str()).collect();
@@ -215,26 +211,25 @@ impl Gateway {
         Ok((tenant, name))
     }
 
-
     /// A cursor before a deleted stream's stray events and behind all others.
     pub(crate) async fn before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
         let state = self.catalog().state();
         let deletion = state.deletion(stream).ok_or_else(|| settled(stream))?;
         let mut cursor = Cursor::start(stream);
-        for extent in self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await? {
+        for extent in
+            self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
+        {
             let first = deletion.strays_from(extent.lane).map_or(extent.end, |first| first.max(extent.start));
             cursor.set(extent.lane.origin, extent.lane.partition, first);
         }
         Ok(cursor)
     }
 
-
     /// A deleted stream that still has something to decide.
     pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| settled(stream))
     }
-
 
     /// The same, where the caller names the stream too.
     pub(crate) fn deleted_stream_named(
@@ -255,14 +250,12 @@ impl Gateway {
         Ok(row)
     }
 
-
     /// The stream of a subscription; none: it is gone.
     pub fn row_to_read(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
         let state = self.catalog().state();
         let deleted = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
         state.stream(stream).or(deleted).cloned()
     }
-
 }
 
 pub fn settled(stream: StreamId) -> ApiError {

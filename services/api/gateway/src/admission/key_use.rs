@@ -17,34 +17,32 @@ const GAP: Duration = Duration::from_secs(1);
 /// So many with one.
 const AT_ONCE: usize = 1000;
 
-
-    /// A key was seen.
-    pub fn note_used(gateway: &Gateway, state: &Catalog, id: KeyId) {
-        let now = gateway.clock().now();
-        let is_noted = |last: u64| now.0 < last.saturating_add(TO_THE.as_millis() as u64);
-        let last = state.access().key(id).and_then(|key| key.last_used);
-        if !last.is_some_and(|last| is_noted(last.0)) {
-            gateway.used_keys().insert(id, now, last.is_none());
-        }
+/// A key was seen.
+pub fn note_used(gateway: &Gateway, state: &Catalog, id: KeyId) {
+    let now = gateway.clock().now();
+    let is_noted = |last: u64| now.0 < last.saturating_add(TO_THE.as_millis() as u64);
+    let last = state.access().key(id).and_then(|key| key.last_used);
+    if !last.is_some_and(|last| is_noted(last.0)) {
+        gateway.used_keys().insert(id, now, last.is_none());
     }
+}
 
-    /// Notes the use of keys for as long as the node runs.
-    pub async fn keep_noting_keys(gateway: Gateway) {
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(NOTE_EVERY) => {}
-                () = gateway.used_keys().first_use() => {}
-            }
-            let used = gateway.used_keys().ids();
-            for ids in used.chunks(AT_ONCE) {
-                let change = Change::ChangeAccess(AccessChange::NoteKeysUsed(ids.to_vec()));
-                match gateway.propose_change(change).await {
-                    Ok(_) => gateway.used_keys().noted(ids),
-                    // They are noted next time.
-                    Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
-                }
-            }
-            tokio::time::sleep(GAP).await;
+/// Notes the use of keys for as long as the node runs.
+pub async fn keep_noting_keys(gateway: Gateway) {
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(NOTE_EVERY) => {}
+            () = gateway.used_keys().first_use() => {}
         }
+        let used = gateway.used_keys().ids();
+        for ids in used.chunks(AT_ONCE) {
+            let change = Change::ChangeAccess(AccessChange::NoteKeysUsed(ids.to_vec()));
+            match gateway.propose_change(change).await {
+                Ok(_) => gateway.used_keys().noted(ids),
+                // They are noted next time.
+                Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
+            }
+        }
+        tokio::time::sleep(GAP).await;
     }
-
+}

@@ -11,9 +11,9 @@ use meridian_types::Timestamp;
 use meridian_wire::ApiError;
 
 use super::credentials::{CallerRefused, caller_named, known_by};
+use crate::admission::key_use::note_used;
 use crate::gateway::Gateway;
 use crate::gateway::caller::LoggedIn;
-use crate::admission::key_use::note_used;
 
 impl Gateway {
     /// Lets somebody log in with an API key. Who may not is noted for the audit stream.

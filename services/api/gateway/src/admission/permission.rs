@@ -10,10 +10,10 @@ use meridian_wire::{ApiError, PRINCIPAL_KEY, Reason};
 use parking_lot::Mutex;
 
 use super::credentials::{CallerRefused, caller_of, still_known};
+use crate::admission::key_use::note_used;
 use crate::gateway::Gateway;
 use crate::gateway::caller::{Caller, Known, KnownBy};
 use meridian_transport::connections::Connection;
-use crate::admission::key_use::note_used;
 
 /// How often it is looked whether an open call is still allowed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::Limit;
 use crate::gateway::tally::Handed;
-use crate::publish::sent_batch::SentBatch;
-use meridian_transport::byte_budget::BytePermit;
 use crate::publish::limits::limits_of;
+use crate::publish::sent_batch::SentBatch;
 use crate::quotas::counting::count_handed;
+use meridian_transport::byte_budget::BytePermit;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const RETRY_SOON: Duration = Duration::from_millis(100);
@@ -346,10 +346,7 @@ impl Gateway {
     ///
     /// # Errors
     /// It got no offset, or it is not known in time whether it did.
-    pub async fn finish_publish(
-        &self,
-        mut begun: QueuedBatch,
-    ) -> Result<v1::PublishedBatch, ApiError> {
+    pub async fn finish_publish(&self, mut begun: QueuedBatch) -> Result<v1::PublishedBatch, ApiError> {
         let result = self.outcome(&mut begun).await?;
         self.finish_acknowledged(&begun, result).await
     }

@@ -21,11 +21,11 @@ use crate::publish::batch::{
     Awaited, BatchMemory, CheckedBatch, NotQueued, QueuedBatch, Sender, deadline, publish_error, queue_full,
 };
 use crate::publish::pending_answers::{BatchReply, Deadlines, PendingAnswer};
+use crate::quotas::counting::count_handed;
 use crate::quotas::holding::HELD_AT_MOST;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::request_messages::RequestStream;
 use meridian_transport::response_stream::ResponseStream;
-use crate::quotas::counting::count_handed;
 
 /// Bytes of a stream's batches that wait for leaders. They are part of the node's budget for publishes, and a shard
 /// without a leader must not block everybody else's.

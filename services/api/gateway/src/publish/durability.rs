@@ -160,11 +160,7 @@ impl Gateway {
     }
 
     /// The same in this node's replica.
-    pub async fn find_frame_here(
-        &self,
-        lane: Lane,
-        offset: Offset,
-    ) -> Result<Option<(Seq, Hlc)>, ApiError> {
+    pub async fn find_frame_here(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
         let reader = self.host().reader();
         blocking(move || Ok(reader.frame_with(lane, offset)?.map(|header| (header.seq, header.hlc)))).await
     }

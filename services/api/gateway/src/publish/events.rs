@@ -11,13 +11,13 @@ use meridian_wire::{ApiError, PUBLISH_EVENTS, PublishCounts, Reason, count_publi
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::PUBLISHING;
 use crate::publish::batch::{Awaited, BatchMemory, Sender, batch_error, deadline};
+use crate::publish::idempotent::publish_once;
 use crate::publish::idempotent::{Candidates, partition_of};
+use crate::publish::limits::limits_of;
 use crate::quotas::holding::GRACE;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::{BATCH_OVERHEAD, PUBLISH_BATCHES};
 use meridian_transport::request_messages::RequestMessage;
-use crate::publish::idempotent::publish_once;
-use crate::publish::limits::limits_of;
 
 /// What an event takes in a batch besides key, value and headers, rounded up.
 const EVENT_OVERHEAD: usize = 32;
@@ -27,102 +27,100 @@ const HEADER_MEMORY: u64 = 192;
 /// Up to here the bound for each request covers it.
 pub(crate) const FREE_MEMORY: u64 = 256 * 1024;
 
-
-    /// A permit for the decoded events, besides that of the message.
-    async fn room_for_events(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
-        let (events, headers) = (counts.events as u64, counts.headers as u64);
-        let batches = events.saturating_sub(PUBLISH_BATCHES).min(PARTITIONS.into());
-        let bytes = events * EVENT_MEMORY + headers * HEADER_MEMORY + batches * BATCH_OVERHEAD;
-        if batches == 0 && bytes <= FREE_MEMORY {
-            return Ok(BytePermit::default());
-        }
-        // Holders of this permit wait for no other one, so there is no deadlock.
-        gateway.budgets().decoded.acquire_soon(bytes, "large publishes").await
+/// A permit for the decoded events, besides that of the message.
+async fn room_for_events(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
+    let (events, headers) = (counts.events as u64, counts.headers as u64);
+    let batches = events.saturating_sub(PUBLISH_BATCHES).min(PARTITIONS.into());
+    let bytes = events * EVENT_MEMORY + headers * HEADER_MEMORY + batches * BATCH_OVERHEAD;
+    if batches == 0 && bytes <= FREE_MEMORY {
+        return Ok(BytePermit::default());
     }
+    // Holders of this permit wait for no other one, so there is no deadlock.
+    gateway.budgets().decoded.acquire_soon(bytes, "large publishes").await
+}
 
-    /// Publishes, and gives the response with its permit. `keyless` chooses the partition of events that name neither
-    /// a partition nor a key.
-    pub(crate) async fn publish_events(
-        gateway: &Gateway,
-        arrived: RequestMessage,
-        keyless: impl FnOnce() -> u32 + Send,
-    ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
-        let RequestMessage { bytes, taken: mut held } = arrived;
-        let counts = count_publish(&bytes)?;
-        // There are no more batches than events: the rest of the permit is returned.
-        let batches = PUBLISH_BATCHES.min(counts.events as u64);
-        held = held.split(bytes.len() as u64 + batches * BATCH_OVERHEAD);
-        let mut decoded = room_for_events(gateway, counts).await?;
-        let request: v1::PublishRequest = decode(bytes)?;
-        let (_, mut stream) = gateway.stream_meant(request.stream.as_ref(), request.stream_id).await?;
-        let payer = gateway.payer(stream.tenant);
-        payer.check_booked()?;
-        gateway.check_quotas(&payer, PUBLISHING, GRACE)?;
-        let regions = gateway.regions_wanted(request.durability.as_ref(), &stream)?;
-        // Too many were refused before decoding.
-        if request.events.is_empty() {
-            return Err(ApiError::new(
-                Reason::InvalidArgument,
-                format!("a publish request must contain 1 to {PUBLISH_EVENTS} events, not 0"),
-            ));
-        }
-        let named = request.events.iter().filter_map(|event| event.partition).max();
-        if named.is_some_and(|partition| partition >= stream.settings.partitions) {
-            (_, stream) = gateway.current_stream(request.stream.as_ref(), request.stream_id).await?;
-        }
-        gateway.grown_streams().until_all_know(&stream, gateway.catalog(), gateway.region()).await;
-        let awaited = Awaited { regions, deadline: deadline(request.deadline_ms) };
-        let (now, limits) = (gateway.clock().now(), limits_of(gateway, &stream, Sender::Client(None)));
-        if let Some(producer) = request.producer.as_ref().map(producer_of).transpose()? {
-            // Keyless events go by producer id, so that retries find their originals.
-            let candidates = Candidates::new(&stream, &request.events, producer.id.0 as u32);
-            let events = request.events.into_iter().map(|event| event_of(event, now)).collect();
-            let batch = encode(events, Some(producer), limits)?;
-            let room = room_of(&batch, &mut held, &mut decoded);
-            drop(held);
-            let published = publish_once(gateway, &stream, candidates, batch, awaited, room).await;
-            let published = published.map(Ok)?;
-            let results = (0..counts.events as u64).map(|place| event_result(&published, place)).collect();
-            return Ok((v1::PublishResponse { results }, decoded.split(counts.events as u64 * EVENT_MEMORY)));
-        }
-        let by_partition = split(&stream, request.events, keyless(), now);
-        let mut begun = Vec::new();
-        let mut results: Vec<Option<v1::EventResult>> = Vec::new();
-        for (partition, events) in by_partition {
-            let (places, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
-            results.resize(results.len() + places.len(), None);
-            let started = match encode(events, None, limits) {
-                Ok(batch) => {
-                    let room = room_of(&batch, &mut held, &mut decoded);
-                    match gateway.check_publish(&stream, partition, batch, awaited, room, Sender::Client(None)) {
-                        Ok(checked) => gateway.queue_in_time(checked).await,
-                        Err(error) => Err(error),
-                    }
-                }
-                Err(error) => Err(error),
-            };
-            begun.push((places, started));
-        }
-        // The batches hold their share.
+/// Publishes, and gives the response with its permit. `keyless` chooses the partition of events that name neither
+/// a partition nor a key.
+pub(crate) async fn publish_events(
+    gateway: &Gateway,
+    arrived: RequestMessage,
+    keyless: impl FnOnce() -> u32 + Send,
+) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
+    let RequestMessage { bytes, taken: mut held } = arrived;
+    let counts = count_publish(&bytes)?;
+    // There are no more batches than events: the rest of the permit is returned.
+    let batches = PUBLISH_BATCHES.min(counts.events as u64);
+    held = held.split(bytes.len() as u64 + batches * BATCH_OVERHEAD);
+    let mut decoded = room_for_events(gateway, counts).await?;
+    let request: v1::PublishRequest = decode(bytes)?;
+    let (_, mut stream) = gateway.stream_meant(request.stream.as_ref(), request.stream_id).await?;
+    let payer = gateway.payer(stream.tenant);
+    payer.check_booked()?;
+    gateway.check_quotas(&payer, PUBLISHING, GRACE)?;
+    let regions = gateway.regions_wanted(request.durability.as_ref(), &stream)?;
+    // Too many were refused before decoding.
+    if request.events.is_empty() {
+        return Err(ApiError::new(
+            Reason::InvalidArgument,
+            format!("a publish request must contain 1 to {PUBLISH_EVENTS} events, not 0"),
+        ));
+    }
+    let named = request.events.iter().filter_map(|event| event.partition).max();
+    if named.is_some_and(|partition| partition >= stream.settings.partitions) {
+        (_, stream) = gateway.current_stream(request.stream.as_ref(), request.stream_id).await?;
+    }
+    gateway.grown_streams().until_all_know(&stream, gateway.catalog(), gateway.region()).await;
+    let awaited = Awaited { regions, deadline: deadline(request.deadline_ms) };
+    let (now, limits) = (gateway.clock().now(), limits_of(gateway, &stream, Sender::Client(None)));
+    if let Some(producer) = request.producer.as_ref().map(producer_of).transpose()? {
+        // Keyless events go by producer id, so that retries find their originals.
+        let candidates = Candidates::new(&stream, &request.events, producer.id.0 as u32);
+        let events = request.events.into_iter().map(|event| event_of(event, now)).collect();
+        let batch = encode(events, Some(producer), limits)?;
+        let room = room_of(&batch, &mut held, &mut decoded);
         drop(held);
-        // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
-        let only = begun.len() == 1;
-        for (places, started) in begun {
-            let published = match started {
-                Ok(started) => gateway.finish_publish(started).await,
-                Err(error) => Err(error),
-            };
-            if let (true, Err(error)) = (only, &published) {
-                return Err(error.clone());
-            }
-            for (i, place) in places.into_iter().enumerate() {
-                results[place] = Some(event_result(&published, i as u64));
-            }
-        }
-        let answer = v1::PublishResponse { results: results.into_iter().flatten().collect() };
-        Ok((answer, decoded.split(counts.events as u64 * EVENT_MEMORY)))
+        let published = publish_once(gateway, &stream, candidates, batch, awaited, room).await;
+        let published = published.map(Ok)?;
+        let results = (0..counts.events as u64).map(|place| event_result(&published, place)).collect();
+        return Ok((v1::PublishResponse { results }, decoded.split(counts.events as u64 * EVENT_MEMORY)));
     }
-
+    let by_partition = split(&stream, request.events, keyless(), now);
+    let mut begun = Vec::new();
+    let mut results: Vec<Option<v1::EventResult>> = Vec::new();
+    for (partition, events) in by_partition {
+        let (places, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
+        results.resize(results.len() + places.len(), None);
+        let started = match encode(events, None, limits) {
+            Ok(batch) => {
+                let room = room_of(&batch, &mut held, &mut decoded);
+                match gateway.check_publish(&stream, partition, batch, awaited, room, Sender::Client(None)) {
+                    Ok(checked) => gateway.queue_in_time(checked).await,
+                    Err(error) => Err(error),
+                }
+            }
+            Err(error) => Err(error),
+        };
+        begun.push((places, started));
+    }
+    // The batches hold their share.
+    drop(held);
+    // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
+    let only = begun.len() == 1;
+    for (places, started) in begun {
+        let published = match started {
+            Ok(started) => gateway.finish_publish(started).await,
+            Err(error) => Err(error),
+        };
+        if let (true, Err(error)) = (only, &published) {
+            return Err(error.clone());
+        }
+        for (i, place) in places.into_iter().enumerate() {
+            results[place] = Some(event_result(&published, i as u64));
+        }
+    }
+    let answer = v1::PublishResponse { results: results.into_iter().flatten().collect() };
+    Ok((answer, decoded.split(counts.events as u64 * EVENT_MEMORY)))
+}
 
 /// Events by partition, each with its index in the request.
 fn split(

@@ -63,90 +63,88 @@ impl Candidates {
     }
 }
 
-
-    /// Publishes the batch, unless one of the candidates has it already.
-    ///
-    /// # Errors
-    /// It was stored nowhere, or that is not known in time.
-    pub(crate) async fn publish_once(
-        gateway: &Gateway,
-        row: &StreamRow,
-        candidates: Candidates,
-        batch: Bytes,
-        awaited: Awaited,
-        mut room: BatchMemory,
-    ) -> Result<v1::PublishedBatch, ApiError> {
-        let of = row.settings.partitions;
-        if let Some(Candidate { partition, among }) = candidates.now
-            && !candidates.before.is_empty()
-            && !gateway.grown_streams().may_bring_retries(row, Instant::now())
-        {
-            let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on: false });
-            let asked =
-                gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
-            let mut begun = gateway.queue_in_time(asked).await?;
-            match gateway.outcome(&mut begun).await? {
-                // It may go on with what its producer sent when the key was elsewhere.
-                Err(Reject::ProducerExpired) => room = begun.give_back(),
-                result => return gateway.finish_acknowledged(&begun, result).await.map_err(just_grown),
+/// Publishes the batch, unless one of the candidates has it already.
+///
+/// # Errors
+/// It was stored nowhere, or that is not known in time.
+pub(crate) async fn publish_once(
+    gateway: &Gateway,
+    row: &StreamRow,
+    candidates: Candidates,
+    batch: Bytes,
+    awaited: Awaited,
+    mut room: BatchMemory,
+) -> Result<v1::PublishedBatch, ApiError> {
+    let of = row.settings.partitions;
+    if let Some(Candidate { partition, among }) = candidates.now
+        && !candidates.before.is_empty()
+        && !gateway.grown_streams().may_bring_retries(row, Instant::now())
+    {
+        let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on: false });
+        let asked =
+            gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
+        let mut begun = gateway.queue_in_time(asked).await?;
+        match gateway.outcome(&mut begun).await? {
+            // It may go on with what its producer sent when the key was elsewhere.
+            Err(Reject::ProducerExpired) => room = begun.give_back(),
+            result => return gateway.finish_acknowledged(&begun, result).await.map_err(just_grown),
+        }
+    }
+    let mut goes_on = false;
+    for Candidate { partition, among } in candidates.before {
+        if !gateway.region().looks_up(gateway.host().home_shard_id(row.id, partition)) {
+            continue;
+        }
+        let choice = Some(Choice { among, of, goes_on: false });
+        let asked =
+            gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
+        match look_up(gateway, asked).await? {
+            Lookup::Here(published) => return Ok(published),
+            Lookup::Not { is_next, held } => {
+                goes_on |= is_next;
+                room = held;
             }
         }
-        let mut goes_on = false;
-        for Candidate { partition, among } in candidates.before {
-            if !gateway.region().looks_up(gateway.host().home_shard_id(row.id, partition)) {
-                continue;
-            }
-            let choice = Some(Choice { among, of, goes_on: false });
-            let asked =
-                gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
-            match look_up(gateway, asked).await? {
-                Lookup::Here(published) => return Ok(published),
-                Lookup::Not { is_next, held } => {
-                    goes_on |= is_next;
-                    room = held;
-                }
-            }
-        }
-        let Candidate { partition, among } = candidates.now.ok_or_else(|| {
+    }
+    let Candidate { partition, among } = candidates.now.ok_or_else(|| {
             let message = "a publish request with a producer session must go to one partition: specify `partition`, or \
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on });
-        let checked = gateway.check_publish(row, partition, batch, awaited, room, Sender::Client(choice))?;
-        gateway.finish_publish(gateway.queue_in_time(checked).await?).await.map_err(just_grown)
-    }
+    let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on });
+    let checked = gateway.check_publish(row, partition, batch, awaited, room, Sender::Client(choice))?;
+    gateway.finish_publish(gateway.queue_in_time(checked).await?).await.map_err(just_grown)
+}
 
-    /// Looks for a batch in a partition that its keys belonged to. It is never stored there anew.
-    async fn look_up(gateway: &Gateway, asked: CheckedBatch) -> Result<Lookup, ApiError> {
-        let batch = asked.publish.batch.clone();
-        let mut begun = gateway.queue_in_time(asked).await?;
-        match gateway.outcome(&mut begun).await? {
-            Err(Reject::PartitionsChanged { is_next, .. }) => {
-                Ok(Lookup::Not { is_next, held: begun.give_back() })
-            }
-            Ok(ack) if ack.duplicate && !is_at(gateway, &ack, batch).await? => {
-                Ok(Lookup::Not { is_next: false, held: begun.give_back() })
-            }
-            result => gateway.finish_acknowledged(&begun, result).await.map(Lookup::Here),
+/// Looks for a batch in a partition that its keys belonged to. It is never stored there anew.
+async fn look_up(gateway: &Gateway, asked: CheckedBatch) -> Result<Lookup, ApiError> {
+    let batch = asked.publish.batch.clone();
+    let mut begun = gateway.queue_in_time(asked).await?;
+    match gateway.outcome(&mut begun).await? {
+        Err(Reject::PartitionsChanged { is_next, .. }) => {
+            Ok(Lookup::Not { is_next, held: begun.give_back() })
         }
+        Ok(ack) if ack.duplicate && !is_at(gateway, &ack, batch).await? => {
+            Ok(Lookup::Not { is_next: false, held: begun.give_back() })
+        }
+        result => gateway.finish_acknowledged(&begun, result).await.map(Lookup::Here),
     }
+}
 
-    /// Whether the events at that offset are those of the batch. A client that numbers each partition's events from 0
-    /// may mean others by the same sequence.
-    async fn is_at(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
-        let (lane, at) = (ack.lane, ack.base_offset);
-        let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
-        let here = |_| read_with_room(&gateway.budgets().delivery, 1, || gateway.reads().read_here(lane, at, 1));
-        let there = async |node, _| {
-            let read = || gateway.reads().peers().read_lane(node, lane, at, 1);
-            Ok((read_with_room(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
-        };
-        let read = gateway.reads().gather_all([shard], here, there).await?;
-        let mut found = read.iter().flat_map(|(batches, ..)| batches);
-        Ok(found.find(|found| found.base == at).is_none_or(|found| are_the_same(found.batch.clone(), batch)))
-    }
-
+/// Whether the events at that offset are those of the batch. A client that numbers each partition's events from 0
+/// may mean others by the same sequence.
+async fn is_at(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
+    let (lane, at) = (ack.lane, ack.base_offset);
+    let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
+    let here = |_| read_with_room(&gateway.budgets().delivery, 1, || gateway.reads().read_here(lane, at, 1));
+    let there = async |node, _| {
+        let read = || gateway.reads().peers().read_lane(node, lane, at, 1);
+        Ok((read_with_room(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
+    };
+    let read = gateway.reads().gather_all([shard], here, there).await?;
+    let mut found = read.iter().flat_map(|(batches, ..)| batches);
+    Ok(found.find(|found| found.base == at).is_none_or(|found| are_the_same(found.batch.clone(), batch)))
+}
 
 /// What a client is told where a partition's leader has heard of more partitions than this node.
 fn just_grown(error: ApiError) -> ApiError {

@@ -9,12 +9,10 @@ use meridian_types::limits::{event_bytes, message_bytes};
 use crate::gateway::Gateway;
 use crate::publish::batch::Sender;
 
-
-    /// What a batch for this stream may hold.
-    pub fn limits_of(gateway: &Gateway, stream: &StreamRow, sender: Sender) -> Limits {
-        by_labels(&stream.settings.labels, sender, || gateway.catalog().state().feature_level())
-    }
-
+/// What a batch for this stream may hold.
+pub fn limits_of(gateway: &Gateway, stream: &StreamRow, sender: Sender) -> Limits {
+    by_labels(&stream.settings.labels, sender, || gateway.catalog().state().feature_level())
+}
 
 fn by_labels(labels: &BTreeMap<String, String>, sender: Sender, level: impl FnOnce() -> u32) -> Limits {
     let mut limits = Limits::DEFAULT;

@@ -8,25 +8,23 @@ use crate::gateway::caller::Caller;
 use crate::gateway::quota_table::limit::Limit;
 use crate::gateway::tally::{Handed, Place, Used};
 
+fn is_tallied(gateway: &Gateway, tenant: TenantId) -> bool {
+    gateway.tally().counts(tenant, || gateway.catalog().state().billing().metering().is_some())
+}
 
-    fn is_tallied(gateway: &Gateway, tenant: TenantId) -> bool {
-        gateway.tally().counts(tenant, || gateway.catalog().state().billing().metering().is_some())
+/// A batch is handed to its shard: the caller's, or else the node's own. None: it is not metered.
+pub(crate) fn count_handed(gateway: &Gateway, publish: &Publish, is_callers: bool) -> Option<Handed> {
+    let (place, bytes) = ((publish.tenant, publish.stream), publish.batch.len() as u64);
+    let caller = if is_callers { gateway.caller() } else { &Caller::Nobody };
+    is_tallied(gateway, publish.tenant).then(|| gateway.tally().hand(place, bytes, caller))
+}
+
+/// The caller is given so many bytes of a stream, for so many requests.
+pub fn count_read(gateway: &Gateway, place @ (tenant, _): Place, egress_bytes: u64, requests: u64) {
+    let payer = gateway.payer(tenant);
+    payer.take(Limit::Egress, egress_bytes);
+    payer.take(Limit::Requests, requests);
+    if (egress_bytes, requests) != (0, 0) && !gateway.acts_for_itself() && is_tallied(gateway, tenant) {
+        gateway.tally().add(place, gateway.principal(), Used { egress_bytes, requests, ..Used::default() });
     }
-
-    /// A batch is handed to its shard: the caller's, or else the node's own. None: it is not metered.
-    pub(crate) fn count_handed(gateway: &Gateway, publish: &Publish, is_callers: bool) -> Option<Handed> {
-        let (place, bytes) = ((publish.tenant, publish.stream), publish.batch.len() as u64);
-        let caller = if is_callers { gateway.caller() } else { &Caller::Nobody };
-        is_tallied(gateway, publish.tenant).then(|| gateway.tally().hand(place, bytes, caller))
-    }
-
-    /// The caller is given so many bytes of a stream, for so many requests.
-    pub fn count_read(gateway: &Gateway, place @ (tenant, _): Place, egress_bytes: u64, requests: u64) {
-        let payer = gateway.payer(tenant);
-        payer.take(Limit::Egress, egress_bytes);
-        payer.take(Limit::Requests, requests);
-        if (egress_bytes, requests) != (0, 0) && !gateway.acts_for_itself() && is_tallied(gateway, tenant) {
-            gateway.tally().add(place, gateway.principal(), Used { egress_bytes, requests, ..Used::default() });
-        }
-    }
-
+}

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use meridian_batch::{Step, TakenStep, Traces};
 use meridian_types::{Clock, Hlc, Lane, Offset, Timestamp};
 
-use meridian_transport::metrics::Metrics;
 use meridian_reads::lane_read::LaneBatch;
+use meridian_transport::metrics::Metrics;
 
 /// Batches of one lane, read together.
 pub(crate) struct Delivered {

@@ -13,9 +13,9 @@ use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
 use crate::gateway::audience::Form;
-use meridian_reads::lane_read::LaneBatch;
 use crate::subscribe::newest_by_key::{NewestByKey, StoredAt};
 use crate::subscribe::time_filter::TimeFilter;
+use meridian_reads::lane_read::LaneBatch;
 
 /// The default limit of gRPC clients.
 const DEFAULT_MESSAGE: u64 = 4 << 20;

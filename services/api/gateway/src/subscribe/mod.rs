@@ -3,7 +3,6 @@
 //! Flows in: where a reader starts, and its credit. Flows out: batches or events in order, and cursors to go on from. Must never
 //! skip an offset, or move a cursor past what was sent.
 
-pub mod uneven_drops;
 pub(crate) mod awaited_repairs;
 pub(crate) mod credits;
 pub(crate) mod delivered;
@@ -17,3 +16,4 @@ pub(crate) mod read_plan;
 pub(crate) mod rest;
 pub mod subscription;
 pub(crate) mod time_filter;
+pub mod uneven_drops;

@@ -9,8 +9,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::gateway::audience::Audiences;
-use meridian_reads::lane_read::LaneBatch;
 use crate::subscribe::delivery_format::{DeliveryFormat, Part, skipped, whole};
+use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::byte_budget::ByteBudget;
 
 const LANE: Lane = Lane { stream: StreamId(1), partition: Partition(7), origin: Origin::first(RegionId(3)) };

@@ -18,70 +18,69 @@ fn share_keys(row: &StreamRow, a: Lane, b: Lane) -> bool {
     a != b && (a.partition == b.partition || !row.grown_from.is_empty())
 }
 
-
-    /// The lanes whose dropped events may have superseded an event that this region still holds.
-    pub(crate) async fn unevenly_dropped(
-        gateway: &Gateway,
-        row: &StreamRow,
-        extents: &[Extent],
-    ) -> Result<Vec<Lane>, ApiError> {
-        let state = gateway.catalog().state();
-        let size_limit = state.keeping(row.id, gateway.host().home().region).bytes;
-        let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
-        for extent in extents.iter().filter(|extent| extent.start > Offset::ZERO) {
-            let mut newest = state.trim_time(extent.lane);
-            if size_limit.is_some_and(|limit| extent.bytes >= limit) {
-                // The time of the last dropped event is not stored. That of the next one bounds it.
-                newest = newest.max(hlc_at(gateway, extent.lane, extent.start).await?);
-            }
-            dropped.extend(newest.map(|hlc| (extent.lane, hlc)));
+/// The lanes whose dropped events may have superseded an event that this region still holds.
+pub(crate) async fn unevenly_dropped(
+    gateway: &Gateway,
+    row: &StreamRow,
+    extents: &[Extent],
+) -> Result<Vec<Lane>, ApiError> {
+    let state = gateway.catalog().state();
+    let size_limit = state.keeping(row.id, gateway.host().home().region).bytes;
+    let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
+    for extent in extents.iter().filter(|extent| extent.start > Offset::ZERO) {
+        let mut newest = state.trim_time(extent.lane);
+        if size_limit.is_some_and(|limit| extent.bytes >= limit) {
+            // The time of the last dropped event is not stored. That of the next one bounds it.
+            newest = newest.max(hlc_at(gateway, extent.lane, extent.start).await?);
         }
-        Ok(with_older_survivors(gateway, row, extents, dropped).await?.into_keys().collect())
+        dropped.extend(newest.map(|hlc| (extent.lane, hlc)));
     }
+    Ok(with_older_survivors(gateway, row, extents, dropped).await?.into_keys().collect())
+}
 
-    /// Records in the catalog what [`Self::unevenly_dropped`] needs to know of a trim. Call it while the events are still there.
-    pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
-        let shards = gateway.reads().shards_of_stream(row);
-        let mut extents = gateway.reads().extents_in_reach(row.id, shards, None, Duration::ZERO).await?.parts.concat();
-        let held: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
-        let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
-        for extent in &mut extents {
-            let (lane, end) = (extent.lane, extent.end);
-            let next = before.next(lane.origin, lane.partition).min(end);
-            if next > extent.start && held.iter().any(|other| share_keys(row, lane, *other)) {
-                dropped.extend(hlc_at(gateway, lane, Offset(next.0 - 1)).await?.map(|hlc| (lane, hlc)));
-            }
-            extent.start = extent.start.max(next);
+/// Records in the catalog what [`Self::unevenly_dropped`] needs to know of a trim. Call it while the events are still there.
+pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
+    let shards = gateway.reads().shards_of_stream(row);
+    let mut extents =
+        gateway.reads().extents_in_reach(row.id, shards, None, Duration::ZERO).await?.parts.concat();
+    let held: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
+    let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
+    for extent in &mut extents {
+        let (lane, end) = (extent.lane, extent.end);
+        let next = before.next(lane.origin, lane.partition).min(end);
+        if next > extent.start && held.iter().any(|other| share_keys(row, lane, *other)) {
+            dropped.extend(hlc_at(gateway, lane, Offset(next.0 - 1)).await?.map(|hlc| (lane, hlc)));
         }
-        let lanes = with_older_survivors(gateway, row, &extents, dropped).await?;
-        // A cluster with older nodes can still be trimmed.
-        if !lanes.is_empty() && gateway.raise_feature_level(TRIM_TIMES).await.is_ok() {
-            gateway.propose_change(Change::NoteTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
+        extent.start = extent.start.max(next);
+    }
+    let lanes = with_older_survivors(gateway, row, &extents, dropped).await?;
+    // A cluster with older nodes can still be trimmed.
+    if !lanes.is_empty() && gateway.raise_feature_level(TRIM_TIMES).await.is_ok() {
+        gateway.propose_change(Change::NoteTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
+    }
+    Ok(())
+}
+
+/// Keeps the entries of `dropped` for which a lane with the same keys holds an older event.
+async fn with_older_survivors(
+    gateway: &Gateway,
+    row: &StreamRow,
+    extents: &[Extent],
+    mut dropped: BTreeMap<Lane, Hlc>,
+) -> Result<BTreeMap<Lane, Hlc>, ApiError> {
+    let mut oldest: Vec<(Lane, Hlc)> = Vec::new();
+    for extent in extents {
+        let first = extent.start.max(gateway.reads().first_untrimmed(extent.lane));
+        if first < extent.end && dropped.keys().any(|lane| share_keys(row, *lane, extent.lane)) {
+            oldest.extend(hlc_at(gateway, extent.lane, first).await?.map(|hlc| (extent.lane, hlc)));
         }
-        Ok(())
     }
+    dropped.retain(|lane, newest| {
+        oldest.iter().any(|(other, hlc)| *hlc < *newest && share_keys(row, *lane, *other))
+    });
+    Ok(dropped)
+}
 
-    /// Keeps the entries of `dropped` for which a lane with the same keys holds an older event.
-    async fn with_older_survivors(
-        gateway: &Gateway,
-        row: &StreamRow,
-        extents: &[Extent],
-        mut dropped: BTreeMap<Lane, Hlc>,
-    ) -> Result<BTreeMap<Lane, Hlc>, ApiError> {
-        let mut oldest: Vec<(Lane, Hlc)> = Vec::new();
-        for extent in extents {
-            let first = extent.start.max(gateway.reads().first_untrimmed(extent.lane));
-            if first < extent.end && dropped.keys().any(|lane| share_keys(row, *lane, extent.lane)) {
-                oldest.extend(hlc_at(gateway, extent.lane, first).await?.map(|hlc| (extent.lane, hlc)));
-            }
-        }
-        dropped.retain(|lane, newest| {
-            oldest.iter().any(|(other, hlc)| *hlc < *newest && share_keys(row, *lane, *other))
-        });
-        Ok(dropped)
-    }
-
-    async fn hlc_at(gateway: &Gateway, lane: Lane, offset: Offset) -> Result<Option<Hlc>, ApiError> {
-        Ok(gateway.find_frame(lane, offset).await?.map(|(_, hlc)| hlc))
-    }
-
+async fn hlc_at(gateway: &Gateway, lane: Lane, offset: Offset) -> Result<Option<Hlc>, ApiError> {
+    Ok(gateway.find_frame(lane, offset).await?.map(|(_, hlc)| hlc))
+}

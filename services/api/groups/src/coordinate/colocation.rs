@@ -10,8 +10,8 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::v1;
 
-use crate::runtime::coordinator::{Cell, Coordinator};
 use crate::manager::GroupManager;
+use crate::runtime::coordinator::{Cell, Coordinator};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes that were under way during a growth are stored within this time.
@@ -21,7 +21,12 @@ const IN_FLIGHT_MS: u64 = 2000;
 type Ends = BTreeMap<Lane, Offset>;
 
 /// Runs while a group with several members has a growth to pass.
-pub(super) async fn watch(manager: GroupManager, coordinator: Arc<Coordinator>, cell: Arc<Cell>, id: GroupId) {
+pub(super) async fn watch(
+    manager: GroupManager,
+    coordinator: Arc<Coordinator>,
+    cell: Arc<Cell>,
+    id: GroupId,
+) {
     let mut awaited = Ends::new();
     while !coordinator.is_over()
         && let Some((growth, term, committed)) = next_check(&cell)
@@ -96,12 +101,13 @@ async fn has_passed(
 async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> Ends {
     let held = manager.reads().held_elsewhere(row.id, &manager.reads().shards_of_stream(row), None).await;
     let catalog = manager.catalog().state();
-    let ends =
-        held.into_iter().filter(|(lane, _)| manager.reads().is_written(*lane)).filter_map(|(lane, holdings)| {
+    let ends = held.into_iter().filter(|(lane, _)| manager.reads().is_written(*lane)).filter_map(
+        |(lane, holdings)| {
             let origin = &catalog.region(lane.origin.region)?.name;
             let at_origin = holdings.iter().filter(|holding| holding.region == *origin);
             Some((lane, at_origin.map(|holding| holding.end).max()?))
-        });
+        },
+    );
     ends.collect()
 }
 

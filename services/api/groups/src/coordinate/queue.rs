@@ -9,8 +9,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::super::queue::desk::lease_lost;
 use super::super::refusals::{RETRY_AFTER, invalid};
 use super::{Asked, GLOBAL_WAIT};
-use crate::runtime::coordinator::Standing;
 use crate::queue::exposure::exposes_dead_letters;
+use crate::runtime::coordinator::Standing;
 
 /// A worker that waits for events polls the queue every second, so after this long it is gone.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,8 +15,8 @@ use super::super::ask::{Silent, Word, Words};
 use super::super::find::highest_term;
 use super::super::refusals::not_leader;
 use super::{Asked, GLOBAL_WAIT};
-use crate::runtime::coordinator::{Cell, Coordinator, Standing, State};
 use crate::manager::GroupManager;
+use crate::runtime::coordinator::{Cell, Coordinator, Standing, State};
 
 /// Where nobody works for a global group, another region goes on after so long. Whoever works knows earlier that it is not heard: it asks each
 /// second, and waits a second for the answer.

@@ -22,8 +22,8 @@ use super::desk::Desk;
 use super::events_at::Contents;
 use super::letter_batch::{Draft, FULL_BYTES, event_of, is_complete};
 use meridian_gateway::publish::batch::{Awaited, Sender, batch_error};
-use meridian_reads::lane_read::{LaneBatch, damaged};
 use meridian_gateway::publish::limits::limits_of;
+use meridian_reads::lane_read::{LaneBatch, damaged};
 
 /// Dead letters of a batch.
 const AT_ONCE: usize = 100;
@@ -167,8 +167,9 @@ impl Desk {
         if let Some(row) = self.known_dead_stream(&name).await? {
             return Ok(row);
         }
-        let largest =
-            self.own_stream().map(|row| limits_of(self.manager.gateway(), &row, Sender::Client(None)).event_bytes);
+        let largest = self
+            .own_stream()
+            .map(|row| limits_of(self.manager.gateway(), &row, Sender::Client(None)).event_bytes);
         let label = largest
             .filter(|bytes| *bytes > EVENT_BYTES)
             .map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.to_string()));

@@ -15,10 +15,10 @@ use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as Said;
 
 use super::super::refusals::{invalid, not_found, not_kept, not_leader};
-use crate::runtime::coordinator::{Cell, Coordinator, Work};
-use crate::runtime::keeper::Ticket;
 use crate::manager::GroupManager;
 use crate::queue::transactions::kept_by_transaction;
+use crate::runtime::coordinator::{Cell, Coordinator, Work};
+use crate::runtime::keeper::Ticket;
 
 /// hash of the queue's name u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ number of the lease u64, all big-endian.
 const LEASE_BYTES: usize = 36;
@@ -110,8 +110,10 @@ impl Desk {
             },
             // It was never tried: the queue need not know it.
             State::Waiting if shown.tries == 0 && !is_redriven => {
-                let Some((_, hlc)) = self.manager.gateway().find_frame(place.lane, place.offset).await? else {
-                    let message = format!("offset {} of the requested lane has no event in this region", place.offset);
+                let Some((_, hlc)) = self.manager.gateway().find_frame(place.lane, place.offset).await?
+                else {
+                    let message =
+                        format!("offset {} of the requested lane has no event in this region", place.offset);
                     return Err(invalid(message));
                 };
                 let (until, _) = self.change(|work, now| work.queue.delayed_until(place, hlc, now))?;

@@ -12,9 +12,9 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::desk::Desk;
 use super::letter_batch::original_of;
 use crate::manager::GroupManager;
+use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged, read_with_room};
 use meridian_reads::peers::PeerError;
-use meridian_reads::anywhere::read_anywhere;
 
 /// Read at once; a larger batch comes whole.
 const READ_BYTES: usize = 128 * 1024;
@@ -164,7 +164,9 @@ impl GroupManager {
 
     fn is_any_region_silent(&self) -> bool {
         let state = self.catalog().state();
-        state.nodes().any(|node| self.reads().is_elsewhere(node.id) && self.reads().silent_nodes().has(node.id))
+        state
+            .nodes()
+            .any(|node| self.reads().is_elsewhere(node.id) && self.reads().silent_nodes().has(node.id))
     }
 
     /// Takes events out of batches, which are decompressed one after the other.

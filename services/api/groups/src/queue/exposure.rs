@@ -6,15 +6,12 @@ use meridian_types::{StreamName, TenantName};
 
 use crate::manager::GroupManager;
 
-
-    /// See [`is_exposed`].
-    pub(crate) fn exposes_dead_letters(manager: &GroupManager, row: &StreamRow, dead_letters: &str) -> bool {
-        let state = manager.catalog().state();
-        let tenant = state.tenant(row.tenant);
-        tenant
-            .is_some_and(|tenant| is_exposed(state.access().grants(), &tenant.name, &row.name, dead_letters))
-    }
-
+/// See [`is_exposed`].
+pub(crate) fn exposes_dead_letters(manager: &GroupManager, row: &StreamRow, dead_letters: &str) -> bool {
+    let state = manager.catalog().state();
+    let tenant = state.tenant(row.tenant);
+    tenant.is_some_and(|tenant| is_exposed(state.access().grants(), &tenant.name, &row.name, dead_letters))
+}
 
 /// Whether the name lies under a prefix that was granted to a principal who may not read `stream`. A grant on exactly this name is deliberate.
 fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letters: &str) -> bool {

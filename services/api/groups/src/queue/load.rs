@@ -10,8 +10,8 @@ use meridian_storage::KeptRow;
 use meridian_types::{Cursor, ShardId};
 use meridian_wire::ApiError;
 
-use crate::runtime::memory::{Memory, Share};
 use crate::manager::GroupManager;
+use crate::runtime::memory::{Memory, Share};
 use meridian_reads::kept_rows::Wanted;
 
 /// So many of a queue's rows fit into a message in any case.
@@ -54,30 +54,28 @@ impl Rows {
     }
 }
 
-
-    /// A queue as a shard's log has it.
-    ///
-    /// # Errors
-    /// SHARD_UNREACHABLE; OVERLOADED: there is no room for it.
-    pub(crate) async fn restore_queue(
-        manager: &GroupManager,
-        begins: (Settings, u64, Cursor),
-        id: &GroupId,
-        shard: ShardId,
-        memory: &Arc<Memory>,
-    ) -> Result<Queue, ApiError> {
-        let (mut restoring, mut share) = (Restoring::new(begins, id, manager.now()), Share::new(memory));
-        for prefix in restoring.keys.clone() {
-            let mut rows = Rows::new(shard, prefix);
-            while let Some(part) = rows.next(manager).await? {
-                part.iter().for_each(|row| restoring.take(row));
-                share.set(restoring.memory());
-                if restoring.memory() > SMALL_BYTES && !share.has_room() {
-                    return Err(memory.full());
-                }
+/// A queue as a shard's log has it.
+///
+/// # Errors
+/// SHARD_UNREACHABLE; OVERLOADED: there is no room for it.
+pub(crate) async fn restore_queue(
+    manager: &GroupManager,
+    begins: (Settings, u64, Cursor),
+    id: &GroupId,
+    shard: ShardId,
+    memory: &Arc<Memory>,
+) -> Result<Queue, ApiError> {
+    let (mut restoring, mut share) = (Restoring::new(begins, id, manager.now()), Share::new(memory));
+    for prefix in restoring.keys.clone() {
+        let mut rows = Rows::new(shard, prefix);
+        while let Some(part) = rows.next(manager).await? {
+            part.iter().for_each(|row| restoring.take(row));
+            share.set(restoring.memory());
+            if restoring.memory() > SMALL_BYTES && !share.has_room() {
+                return Err(memory.full());
             }
         }
-        // With a million events that takes a moment.
-        tokio::task::spawn_blocking(move || restoring.finish()).await.map_err(|_| manager.not_ready())
     }
-
+    // With a million events that takes a moment.
+    tokio::task::spawn_blocking(move || restoring.finish()).await.map_err(|_| manager.not_ready())
+}

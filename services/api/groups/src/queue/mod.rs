@@ -12,7 +12,7 @@ mod letter_batch;
 pub(crate) mod load;
 mod reader;
 mod receive;
+mod restore;
 pub mod retention;
 mod transactions;
 pub mod wake;
-mod restore;

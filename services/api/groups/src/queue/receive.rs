@@ -141,7 +141,9 @@ impl Desk {
         for Leased { place, content, .. } in &mut leased {
             // It may have been read ahead before somebody trimmed it.
             if place.offset
-                < *trimmed.entry(place.lane).or_insert_with(|| self.manager.reads().first_untrimmed(place.lane))
+                < *trimmed
+                    .entry(place.lane)
+                    .or_insert_with(|| self.manager.reads().first_untrimmed(place.lane))
             {
                 *content = None;
             }

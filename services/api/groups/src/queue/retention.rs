@@ -6,8 +6,8 @@ use meridian_coordination::stored::GroupId;
 use meridian_types::{Cursor, Lane, Offset, ShardId, StreamId};
 use meridian_wire::ApiError;
 
-use crate::runtime::coordinator::{Cell, Coordinator};
 use crate::manager::GroupManager;
+use crate::runtime::coordinator::{Cell, Coordinator};
 use meridian_reads::extents::Extent;
 
 impl GroupManager {
@@ -17,14 +17,18 @@ impl GroupManager {
         let lacking = extents
             .iter()
             .filter(|extent| extent.start > needed.next(extent.lane.origin, extent.lane.partition));
-        let shards: BTreeSet<ShardId> = lacking.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
+        let shards: BTreeSet<ShardId> =
+            lacking.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
         let elsewhere = match shards.is_empty() {
             true => BTreeMap::new(),
             false => self.reads().held_elsewhere(needed.stream, &shards, None).await,
         };
         let first = |extent: &Extent| {
             let starts = elsewhere.get(&extent.lane).into_iter().flatten().map(|holding| holding.start);
-            (extent.lane, starts.fold(extent.start, Offset::min).max(self.reads().first_untrimmed(extent.lane)))
+            (
+                extent.lane,
+                starts.fold(extent.start, Offset::min).max(self.reads().first_untrimmed(extent.lane)),
+            )
         };
         Ok(extents.iter().map(first).collect())
     }

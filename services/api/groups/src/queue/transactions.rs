@@ -8,26 +8,27 @@ use v1::get_queued_event_response::State;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::LaneBatch;
 
-
-    /// Why no worker gets what is at a place, if a transaction is the reason and the lane can be read now.
-    pub(super) async fn kept_by_transaction(manager: &GroupManager, place: Place) -> Option<v1::GetQueuedEventResponse> {
-        let Place { lane, offset } = place;
-        if !manager.gateway().knows_transactions() {
-            return None;
-        }
-        let (batches, _, room) = manager.read_batches(lane, offset).await.ok()?;
-        let why_none = no_event(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
-        drop((batches, room));
-        if let Some(reason) = why_none {
-            let (state, reason) = (State::NoEvent.into(), reason.to_owned());
-            return Some(v1::GetQueuedEventResponse { state, reason, ..Default::default() });
-        }
-        let extents = manager.reads().extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
-        let first = manager.reads().held_up_at(extents.iter().find(|extent| extent.lane == lane)?)?;
-        let state = State::BehindTransaction.into();
-        (first <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
+/// Why no worker gets what is at a place, if a transaction is the reason and the lane can be read now.
+pub(super) async fn kept_by_transaction(
+    manager: &GroupManager,
+    place: Place,
+) -> Option<v1::GetQueuedEventResponse> {
+    let Place { lane, offset } = place;
+    if !manager.gateway().knows_transactions() {
+        return None;
     }
-
+    let (batches, _, room) = manager.read_batches(lane, offset).await.ok()?;
+    let why_none = no_event(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
+    drop((batches, room));
+    if let Some(reason) = why_none {
+        let (state, reason) = (State::NoEvent.into(), reason.to_owned());
+        return Some(v1::GetQueuedEventResponse { state, reason, ..Default::default() });
+    }
+    let extents = manager.reads().extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
+    let first = manager.reads().held_up_at(extents.iter().find(|extent| extent.lane == lane)?)?;
+    let state = State::BehindTransaction.into();
+    (first <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
+}
 
 /// Why nothing of a batch is ever handed out.
 fn no_event(batch: &LaneBatch) -> Option<&'static str> {

@@ -21,56 +21,53 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A shard without its majority does not hold up the others for longer.
 const WOKEN_WITHIN: Duration = Duration::from_secs(5);
 
-
-    /// Does so for ever.
-    pub async fn keep_queues_going(manager: GroupManager) {
-        let mut woken: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            looks.tick().await;
-            let home = manager.host().home();
-            for shard in manager.host().all() {
-                let leads = shard.progress().leads.filter(|_| shard.id.origin == home);
-                let Some(epoch) = leads.filter(|epoch| woken.get(&shard.id) != Some(epoch)) else { continue };
-                let wakes = Box::pin(wake_queues(&manager, shard.id));
-                match tokio::time::timeout(WOKEN_WITHIN, wakes).await {
-                    Ok(Ok(())) => {
-                        woken.insert(shard.id, epoch);
-                    }
-                    // It is looked again.
-                    Ok(Err(error)) => {
-                        tracing::debug!(shard = %shard.id, %error, "failed to resume queues; will retry")
-                    }
-                    Err(_) => tracing::debug!(shard = %shard.id, "failed to resume queues; will retry"),
+/// Does so for ever.
+pub async fn keep_queues_going(manager: GroupManager) {
+    let mut woken: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+    let mut looks = tokio::time::interval(LOOK_EVERY);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        looks.tick().await;
+        let home = manager.host().home();
+        for shard in manager.host().all() {
+            let leads = shard.progress().leads.filter(|_| shard.id.origin == home);
+            let Some(epoch) = leads.filter(|epoch| woken.get(&shard.id) != Some(epoch)) else { continue };
+            let wakes = Box::pin(wake_queues(&manager, shard.id));
+            match tokio::time::timeout(WOKEN_WITHIN, wakes).await {
+                Ok(Ok(())) => {
+                    woken.insert(shard.id, epoch);
                 }
+                // It is looked again.
+                Ok(Err(error)) => {
+                    tracing::debug!(shard = %shard.id, %error, "failed to resume queues; will retry")
+                }
+                Err(_) => tracing::debug!(shard = %shard.id, "failed to resume queues; will retry"),
             }
         }
     }
+}
 
-    /// Loads each queue of a shard.
-    async fn wake_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-        let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
-        until_applied(&leader).await?;
-        let mut without_room = None;
-        for row in manager.rows_behind(all_groups(), shard).await? {
-            let is_queue =
-                read_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
-            let Some(id) = GroupId::read(&row.key).filter(|_| is_queue) else { continue };
-            if manager.shard_of_group(&id) != shard {
-                continue;
-            }
-            let request = request_of(&id, Ask::Get(v1::GetGroupRequest::default()));
-            match manager.coordinate(id, request).await {
-                Err(error) if matches!(error.reason, Reason::NotLeader | Reason::NotReady) => {
-                    return Err(error);
-                }
-                // There may be some for the others.
-                Err(error) if error.reason == Reason::Overloaded => without_room = Some(error),
-                // Where it fails otherwise its stream is gone, most likely, and nobody waits for it.
-                _ => {}
-            }
+/// Loads each queue of a shard.
+async fn wake_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+    let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
+    until_applied(&leader).await?;
+    let mut without_room = None;
+    for row in manager.rows_behind(all_groups(), shard).await? {
+        let is_queue = read_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
+        let Some(id) = GroupId::read(&row.key).filter(|_| is_queue) else { continue };
+        if manager.shard_of_group(&id) != shard {
+            continue;
         }
-        without_room.map_or(Ok(()), Err)
+        let request = request_of(&id, Ask::Get(v1::GetGroupRequest::default()));
+        match manager.coordinate(id, request).await {
+            Err(error) if matches!(error.reason, Reason::NotLeader | Reason::NotReady) => {
+                return Err(error);
+            }
+            // There may be some for the others.
+            Err(error) if error.reason == Reason::Overloaded => without_room = Some(error),
+            // Where it fails otherwise its stream is gone, most likely, and nobody waits for it.
+            _ => {}
+        }
     }
-
+    without_room.map_or(Ok(()), Err)
+}

@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 use v1::ask_group_request::Ask;
 use v1::stored_transaction::State;
 
+use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::keeper::NotKept;
-use crate::manager::GroupManager;
 use meridian_gateway::publish::batch::Awaited;
 
 /// Lanes and groups that are told at once.
@@ -89,14 +89,22 @@ impl GroupManager {
         let state = self.catalog().state();
         let Some(row) = state.stream(stream) else { return self.unless_deleted(stream) };
         let awaited = Awaited { regions: row.settings.min_regions, deadline: Instant::now() + STORED_WITHIN };
-        let queued = self.gateway().queue_in_time(self.gateway().check_marker(row, partition, marker, awaited)?).await?;
+        let queued = self
+            .gateway()
+            .queue_in_time(self.gateway().check_marker(row, partition, marker, awaited)?)
+            .await?;
         match self.gateway().finish_publish(queued).await {
             // The lane knows this epoch already, or a later one. What is open there is to end all the same.
             Err(error)
                 if marker.fences
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let plain = self.gateway().check_marker(row, partition, Marker { fences: false, ..marker }, awaited)?;
+                let plain = self.gateway().check_marker(
+                    row,
+                    partition,
+                    Marker { fences: false, ..marker },
+                    awaited,
+                )?;
                 self.gateway().finish_publish(self.gateway().queue_in_time(plain).await?).await.map(drop)
             }
             published => published.map(drop),

@@ -23,9 +23,9 @@ use v1::transaction_response::Refusal;
 use super::find::until_applied;
 use super::group_service::unexpected;
 use super::refusals::not_kept;
+use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::keeper::Ticket;
-use crate::manager::GroupManager;
 
 /// So long an answer waits until a transaction has ended everywhere. Its producer then finds its own events, and can begin the next at once.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);

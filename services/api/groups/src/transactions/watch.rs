@@ -87,9 +87,9 @@ impl GroupManager {
             // Either way: a clock may have been ahead.
             let is_young = u128::from(now.0.abs_diff(open.since.time().0)) < LINGERS_AFTER.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
-            let Some(tenant) =
-                tenant.filter(|_| lane.origin == home && !is_young && self.reads().shard_of(lane).is_some_and(leads))
-            else {
+            let Some(tenant) = tenant.filter(|_| {
+                lane.origin == home && !is_young && self.reads().shard_of(lane).is_some_and(leads)
+            }) else {
                 continue;
             };
             let request = v1::TransactionRequest {

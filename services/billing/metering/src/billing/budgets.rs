@@ -5,8 +5,8 @@ use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
 use super::requests::{PAGE, bad_token, given, invalid, page};
-use crate::billing::state::Billing;
 use crate::billing::sight::sight;
+use crate::billing::state::Billing;
 
 /// So many budgets are computed at one look into the books: nothing is added to those meanwhile.
 const AT_ONCE: usize = 100;

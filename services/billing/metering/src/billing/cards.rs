@@ -11,8 +11,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::proposing::{again, until_not_overtaken};
 use super::requests::{invalid, page, read_month};
 use super::sight::Sight;
-use crate::billing::state::Billing;
 use crate::billing::sight::sight;
+use crate::billing::state::Billing;
 
 /// The most cards of a page.
 const PAGE: u32 = 50;
@@ -81,7 +81,12 @@ impl Billing {
         let changed = self.change_billing(change).await?.changed;
         let state = self.catalog().state();
         let row = state.billing().card(&card.name);
-        let row = row.ok_or_else(|| again(&format!("rate card {} was deleted by another request while this request was running", card.name)))?;
+        let row = row.ok_or_else(|| {
+            again(&format!(
+                "rate card {} was deleted by another request while this request was running",
+                card.name
+            ))
+        })?;
         Ok(v1::PutRateCardResponse { rate_card: Some(v1::RateCard::clone(&row.card)), changed })
     }
 

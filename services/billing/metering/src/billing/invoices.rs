@@ -7,9 +7,9 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::requests::{PAGE, bad_token, given, invalid, page, read_month};
 use super::sight::Sight;
+use crate::billing::sight::sight;
 use crate::billing::state::Billing;
 use meridian_reads::own_replicas::blocking;
-use crate::billing::sight::sight;
 
 /// Whether a sealed invoice or credit note is what a list asks for, and the caller's to see.
 fn is_listed(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, sight: &Sight) -> bool {
@@ -64,14 +64,15 @@ impl Billing {
             self.metered_month(&sight.state, &named.month)?;
             present = self.metered_month(&sight.state, "")?;
         }
-        let found = self.meter().with_books(move |books| match meridian_invoice::find(books, &named, present) {
-            Ok(invoice) => sight.owns(invoice.organisation_id).then(|| f(books, invoice)),
-            Err(error) if named.number.is_empty() => {
-                let whose = meridian_invoice::whose(books, &named, present);
-                whose.is_none_or(|id| sight.owns(id)).then_some(Err(error))
-            }
-            Err(error) => sight.is_of_all().then_some(Err(error)),
-        });
+        let found =
+            self.meter().with_books(move |books| match meridian_invoice::find(books, &named, present) {
+                Ok(invoice) => sight.owns(invoice.organisation_id).then(|| f(books, invoice)),
+                Err(error) if named.number.is_empty() => {
+                    let whose = meridian_invoice::whose(books, &named, present);
+                    whose.is_none_or(|id| sight.owns(id)).then_some(Err(error))
+                }
+                Err(error) => sight.is_of_all().then_some(Err(error)),
+            });
         found.await?.unwrap_or_else(|| {
             // The grant may have come meanwhile.
             self.gateway().may(&Resource::Cluster)?;
@@ -142,7 +143,8 @@ impl Billing {
             );
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
-        let (books, ()) = self.meter().fold_anew(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
+        let (books, ()) =
+            self.meter().fold_anew(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
         blocking(move || Ok(meridian_invoice::replay(&books, &sealed))).await
     }
 

@@ -5,8 +5,8 @@ use meridian_wire::{ApiError, v1};
 
 use super::proposing::again;
 use super::requests::{PAGE, given, page};
-use crate::billing::state::Billing;
 use crate::billing::sight::sight;
+use crate::billing::state::Billing;
 
 impl Billing {
     pub(super) async fn put_organisation(
@@ -21,7 +21,11 @@ impl Billing {
             self.change_billing(BillingChange::PutOrganisation { organisation, expected_version }).await?;
         let state = self.catalog().state();
         let row = state.billing().organisation(&name);
-        let row = row.ok_or_else(|| again(&format!("organisation {name} was deleted by another request while this request was running")))?;
+        let row = row.ok_or_else(|| {
+            again(&format!(
+                "organisation {name} was deleted by another request while this request was running"
+            ))
+        })?;
         let organisation = Some(v1::Organisation::clone(&row.organisation));
         Ok(v1::PutOrganisationResponse { organisation, changed: done.changed })
     }
@@ -45,7 +49,9 @@ impl Billing {
         let id = self.catalog().state().billing().organisation(&name).map(|row| row.organisation.id);
         if let Some(id) = id.filter(|_| !force) {
             let present = self.present_month();
-            self.meter().with_books(move |books| meridian_invoice::check_billed(books, id, present)).await??;
+            self.meter()
+                .with_books(move |books| meridian_invoice::check_billed(books, id, present))
+                .await??;
         }
         let deleted = self.drop_billing(BillingChange::DeleteOrganisation(name)).await?;
         Ok(v1::DeleteOrganisationResponse { deleted })

@@ -48,7 +48,10 @@ impl Billing {
             request;
         opening_balance.iter().try_for_each(meridian_invoice::check_opening_balance)?;
         if invoices == 0 || invoices.max(credit_notes) > u64::from(u32::MAX) {
-            let message = format!("invalid invoice numbers: `invoices` must be 1 to {0}, and `credit_notes` must be at most {0}", u32::MAX);
+            let message = format!(
+                "invalid invoice numbers: `invoices` must be 1 to {0}, and `credit_notes` must be at most {0}",
+                u32::MAX
+            );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         self.gateway().raise_feature_level(INVOICE_NUMBERS).await?;

@@ -14,36 +14,34 @@ fn used_up(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     full.map(|(name, _)| name.to_owned()).collect()
 }
 
-
-    /// What is used of a quota of the catalog, and which of its limits are reached.
-    pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
-        let (state, accounts) = (billing.catalog().state(), billing.gateway().quota_table().accounts());
-        let tenant = TenantName::new(quota.tenant.as_str()).ok();
-        let tenant = tenant.and_then(|name| state.tenant_named(&name).map(|row| row.id));
-        let account = match tenant {
-            Some(tenant) => accounts.tenants.get(&tenant),
-            None => PrincipalName::new(&quota.principal).ok().and_then(|name| accounts.principals.get(&name)),
-        };
-        let mut used = v1::Quota {
-            tenant: quota.tenant.clone(),
-            principal: quota.principal.clone(),
-            streams: quota.streams.and(tenant).map(|tenant| state.streams_of(tenant, None).count() as u64),
-            partitions: quota.partitions.and(tenant).map(|tenant| state.partition_count(tenant)),
-            ..v1::Quota::default()
-        };
-        let mut reached = used_up(quota, &used);
-        // The table may be a moment behind the catalog.
-        let allowances = account.into_iter().flat_map(|account| account.allowances());
-        for allowance in allowances.filter(|allowance| allowance.which.of(quota).is_some()) {
-            let standing = allowance.standing();
-            *allowance.which.in_quota(&mut used) = standing.used;
-            if standing.is_reached {
-                reached.push(allowance.which.name().to_owned());
-            }
+/// What is used of a quota of the catalog, and which of its limits are reached.
+pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
+    let (state, accounts) = (billing.catalog().state(), billing.gateway().quota_table().accounts());
+    let tenant = TenantName::new(quota.tenant.as_str()).ok();
+    let tenant = tenant.and_then(|name| state.tenant_named(&name).map(|row| row.id));
+    let account = match tenant {
+        Some(tenant) => accounts.tenants.get(&tenant),
+        None => PrincipalName::new(&quota.principal).ok().and_then(|name| accounts.principals.get(&name)),
+    };
+    let mut used = v1::Quota {
+        tenant: quota.tenant.clone(),
+        principal: quota.principal.clone(),
+        streams: quota.streams.and(tenant).map(|tenant| state.streams_of(tenant, None).count() as u64),
+        partitions: quota.partitions.and(tenant).map(|tenant| state.partition_count(tenant)),
+        ..v1::Quota::default()
+    };
+    let mut reached = used_up(quota, &used);
+    // The table may be a moment behind the catalog.
+    let allowances = account.into_iter().flat_map(|account| account.allowances());
+    for allowance in allowances.filter(|allowance| allowance.which.of(quota).is_some()) {
+        let standing = allowance.standing();
+        *allowance.which.in_quota(&mut used) = standing.used;
+        if standing.is_reached {
+            reached.push(allowance.which.name().to_owned());
         }
-        v1::QuotaStanding { quota: Some(quota.clone()), used: Some(used), reached }
     }
-
+    v1::QuotaStanding { quota: Some(quota.clone()), used: Some(used), reached }
+}
 
 #[cfg(test)]
 mod tests {

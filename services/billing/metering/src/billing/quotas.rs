@@ -6,9 +6,9 @@ use meridian_wire::{ApiError, v1};
 
 use super::requests::{PAGE, given, page};
 use super::sight::Sight;
-use crate::billing::state::Billing;
 use crate::billing::quota_status::quota_standing;
 use crate::billing::sight::sight;
+use crate::billing::state::Billing;
 
 /// Where a quota stands in the list: tenants by name, then principals. No tenant's name has a colon, and every principal's has.
 fn place(name: &str) -> (bool, &str) {

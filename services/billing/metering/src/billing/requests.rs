@@ -6,8 +6,8 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message, Reason};
 
 use crate::billing::state::Billing;
-use meridian_transport::pages::PageRoom;
 use crate::usage::writing::not_metered;
+use meridian_transport::pages::PageRoom;
 
 /// The most rows of a page, unless a call says otherwise.
 pub(super) const PAGE: u32 = 1000;

@@ -195,7 +195,8 @@ impl Billing {
     async fn seal_round(&self, wanted: Arc<Wanted>, from: String) -> Result<Round, ApiError> {
         let (state, at) = (self.catalog().state(), self.clock().now());
         let under = state.billing().terms_version();
-        let mut round = self.meter().with_books(move |books| wanted.round(&state, books, &from, at)).await??;
+        let mut round =
+            self.meter().with_books(move |books| wanted.round(&state, books, &from, at)).await??;
         // They are of one look into the books, so they have one cut.
         let Some(first) = round.invoices.first() else { return Ok(round) };
         self.meter().until_cut_is_safe(first.cut.as_ref()).await?;
@@ -221,8 +222,10 @@ impl Billing {
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
         let (under, at) = (self.catalog().state().billing().terms_version(), self.clock().now());
-        let mut note =
-            self.meter().with_books(move |books| meridian_invoice::credit_note(books, &request, at)).await??;
+        let mut note = self
+            .meter()
+            .with_books(move |books| meridian_invoice::credit_note(books, &request, at))
+            .await??;
         let created = note.number.is_empty();
         if created {
             self.meter().until_cut_is_safe(note.cut.as_ref()).await?;

@@ -26,21 +26,19 @@ struct Only {
     views_all: bool,
 }
 
-
-    /// # Errors
-    /// NOT_READY.
-    pub(super) fn sight(billing: &Billing) -> Result<Sight, ApiError> {
-        billing.check_readable()?;
-        let state = billing.catalog().state();
-        let has = |who, what| state.access().decide(who, what, &Resource::Cluster).is_ok();
-        let only = billing.gateway().principal().filter(|who| !has(who, Permission::ManageBilling)).map(|who| {
-            let owned = state.billing().organisations().filter(|row| row.is_owned_by(who));
-            let owned = owned.map(|row| row.organisation.id).collect();
-            Only { principal: who.clone(), owned, views_all: has(who, Permission::View) }
-        });
-        Ok(Sight { state, only })
-    }
-
+/// # Errors
+/// NOT_READY.
+pub(super) fn sight(billing: &Billing) -> Result<Sight, ApiError> {
+    billing.check_readable()?;
+    let state = billing.catalog().state();
+    let has = |who, what| state.access().decide(who, what, &Resource::Cluster).is_ok();
+    let only = billing.gateway().principal().filter(|who| !has(who, Permission::ManageBilling)).map(|who| {
+        let owned = state.billing().organisations().filter(|row| row.is_owned_by(who));
+        let owned = owned.map(|row| row.organisation.id).collect();
+        Only { principal: who.clone(), owned, views_all: has(who, Permission::View) }
+    });
+    Ok(Sight { state, only })
+}
 
 impl Sight {
     pub fn is_of_all(&self) -> bool {

@@ -8,7 +8,6 @@ use meridian_reads::reads::Reads;
 
 use crate::usage::meter::UsageMeter;
 
-
 /// Manages organisations, rate cards, quotas, budgets and invoices. Cheap to clone.
 #[derive(Clone)]
 pub struct Billing {

@@ -7,8 +7,8 @@ use meridian_metadata::catalog::{BillingChange, Catalog, HOUR_MS, RegionRow};
 use meridian_rating::Month;
 use meridian_wire::{ApiError, v1};
 
-use crate::billing::state::Billing;
 use crate::billing::sight::sight;
+use crate::billing::state::Billing;
 
 /// The regions that seal windows: one without nodes has nobody to do that, and no usage.
 pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
@@ -83,7 +83,8 @@ impl Billing {
             self.gateway().may_as_owner(&sight.state, &request.organisation)?;
         }
         let month = self.metered_month(&sight.state, &request.month)?;
-        self.meter().with_books(move |books| meridian_invoice::cost(books, &request, month, &|id| sight.owns(id)))
+        self.meter()
+            .with_books(move |books| meridian_invoice::cost(books, &request, month, &|id| sight.owns(id)))
             .await?
     }
 

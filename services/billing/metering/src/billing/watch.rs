@@ -62,68 +62,64 @@ fn differences(books: &Books, now: Timestamp) -> Vec<(CheckLabel, u64)> {
     CHECKS.map(of).into()
 }
 
-
-    /// Keeps the gauges for as long as the node runs.
-    pub async fn keep_watching_budgets(billing: Billing) {
-        let mut due = Instant::now();
-        loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            let window = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
-            let began = Instant::now();
-            let Some(window) = window.filter(|_| billing.meter().is_clerk()) else {
-                show_billing(&billing, Gauges::default());
-                due = began;
-                continue;
-            };
-            if began < due {
-                continue;
+/// Keeps the gauges for as long as the node runs.
+pub async fn keep_watching_budgets(billing: Billing) {
+    let mut due = Instant::now();
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let window = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
+        let began = Instant::now();
+        let Some(window) = window.filter(|_| billing.meter().is_clerk()) else {
+            show_billing(&billing, Gauges::default());
+            due = began;
+            continue;
+        };
+        if began < due {
+            continue;
+        }
+        // Where the books cannot be read the last values stay: an alert is not to end for that.
+        match billing_gauges(&billing).await {
+            Ok(gauges) => {
+                show_billing(&billing, gauges);
+                let rest = (began.elapsed() * REST).min(LONGEST_REST);
+                due = began + Duration::from_millis(window).min(COMPUTE_EVERY).max(rest);
             }
-            // Where the books cannot be read the last values stay: an alert is not to end for that.
-            match billing_gauges(&billing).await {
-                Ok(gauges) => {
-                    show_billing(&billing, gauges);
-                    let rest = (began.elapsed() * REST).min(LONGEST_REST);
-                    due = began + Duration::from_millis(window).min(COMPUTE_EVERY).max(rest);
-                }
-                Err(error) => tracing::debug!(%error, "failed to compute budgets"),
-            }
+            Err(error) => tracing::debug!(%error, "failed to compute budgets"),
         }
     }
+}
 
-    async fn billing_gauges(billing: &Billing) -> Result<Gauges, ApiError> {
-        let (state, now) = (billing.catalog().state(), billing.clock().now());
-        let differences = billing.meter().with_books(move |books| differences(books, now)).await?;
-        let (mut priced, mut budgets) = (Vec::new(), Vec::new());
-        for row in state.billing().organisations().filter(|row| !row.organisation.rate_card.is_empty()) {
-            let id = row.organisation.id;
-            priced.push(id);
-            budgets.extend(row.budgets().map(|budget| (id, v1::Budget::clone(budget))));
-        }
-        let mut unpriced = 0;
-        for some in priced.chunks(AT_ONCE) {
-            let some = some.to_vec();
-            let count = billing.meter().with_books(move |books| {
-                let drafts = some.iter().map(|id| meridian_invoice::draft(books, *id, Month::of(now)));
-                drafts.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
-            });
-            unpriced += count.await? as u64;
-        }
-        Ok(Gauges { budgets: nearest(billing.standings(budgets).await?), unpriced: Some(unpriced), differences })
+async fn billing_gauges(billing: &Billing) -> Result<Gauges, ApiError> {
+    let (state, now) = (billing.catalog().state(), billing.clock().now());
+    let differences = billing.meter().with_books(move |books| differences(books, now)).await?;
+    let (mut priced, mut budgets) = (Vec::new(), Vec::new());
+    for row in state.billing().organisations().filter(|row| !row.organisation.rate_card.is_empty()) {
+        let id = row.organisation.id;
+        priced.push(id);
+        budgets.extend(row.budgets().map(|budget| (id, v1::Budget::clone(budget))));
     }
-
-    fn show_billing(billing: &Billing, gauges: Gauges) {
-        let metrics = billing.metrics();
-        let both = gauges
-            .budgets
-            .into_iter()
-            .map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
-        let (spent, reached) = both.unzip();
-        metrics.budget_spent_ratio.set(spent);
-        metrics.budget_reached_ratio.set(reached);
-        metrics.usage_unpriced_organisations.set(gauges.unpriced);
-        metrics.usage_differences.set(gauges.differences);
+    let mut unpriced = 0;
+    for some in priced.chunks(AT_ONCE) {
+        let some = some.to_vec();
+        let count = billing.meter().with_books(move |books| {
+            let drafts = some.iter().map(|id| meridian_invoice::draft(books, *id, Month::of(now)));
+            drafts.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
+        });
+        unpriced += count.await? as u64;
     }
+    Ok(Gauges { budgets: nearest(billing.standings(budgets).await?), unpriced: Some(unpriced), differences })
+}
 
+fn show_billing(billing: &Billing, gauges: Gauges) {
+    let metrics = billing.metrics();
+    let both =
+        gauges.budgets.into_iter().map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
+    let (spent, reached) = both.unzip();
+    metrics.budget_spent_ratio.set(spent);
+    metrics.budget_reached_ratio.set(reached);
+    metrics.usage_unpriced_organisations.set(gauges.unpriced);
+    metrics.usage_differences.set(gauges.differences);
+}
 
 #[cfg(test)]
 mod tests {

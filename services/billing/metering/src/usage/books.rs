@@ -11,11 +11,11 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::RwLock;
 use tokio::time::Instant;
 
-use crate::usage::meter::UsageMeter;
 use crate::usage::bookkeeping::BooksPass;
-use meridian_reads::own_replicas::blocking;
 use crate::usage::folding::out_of_order;
+use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{AGAIN, Metered, not_metered};
+use meridian_reads::own_replicas::blocking;
 
 /// How long a caller waits for the books: an election is over by then.
 const READ_WITHIN: Duration = Duration::from_secs(8);
@@ -167,6 +167,10 @@ impl UsageMeter {
     fn check_in_reach(&self, lane: Lane) -> Result<(), ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(()) };
         let holders = self.region().holders(shard);
-        if holders.here || !holders.others.is_empty() { Ok(()) } else { Err(self.reads().shard_unreachable(shard)) }
+        if holders.here || !holders.others.is_empty() {
+            Ok(())
+        } else {
+            Err(self.reads().shard_unreachable(shard))
+        }
     }
 }

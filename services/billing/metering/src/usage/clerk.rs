@@ -14,8 +14,8 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use meridian_gateway::publish::durability::FramePlace;
 use crate::usage::writing::{AGAIN, Metered, encoded, first_batch};
+use meridian_gateway::publish::durability::FramePlace;
 
 /// Where that takes longer, frames are written twice, which does no harm.
 const APPLIED_WITHIN: Duration = Duration::from_secs(3);

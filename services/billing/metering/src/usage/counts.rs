@@ -11,11 +11,11 @@ use meridian_ledger::{Counts, Reporter};
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::usage::meter::UsageMeter;
-use meridian_reads::surroundings::Surroundings;
-use meridian_gateway::gateway::tally::Tallied;
 use crate::usage::kept_reports::KeptReports;
+use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{Metered, encoded};
+use meridian_gateway::gateway::tally::Tallied;
+use meridian_reads::surroundings::Surroundings;
 
 /// How long a node that stops tries to write its reports.
 const LAST_WITHIN: Duration = Duration::from_secs(1);

@@ -6,10 +6,10 @@ use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::usage::meter::UsageMeter;
-use meridian_reads::lane_read::{LaneBatch, damaged};
-use meridian_reads::own_replicas::blocking;
 use crate::usage::writing::{AGAIN, Metered, not_metered};
 use meridian_reads::anywhere::read_anywhere;
+use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::own_replicas::blocking;
 
 /// So much of a lane is read at once.
 const PART_BYTES: usize = 1 << 20;

@@ -9,8 +9,8 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use meridian_gateway::publish::durability::FramePlace;
 use crate::usage::writing::first_batch;
+use meridian_gateway::publish::durability::FramePlace;
 
 /// Of what this region has stored, so much is kept while no other one is heard. The oldest goes: it is lost only with the region's disks.
 const STORED_BYTES: usize = 8 << 20;

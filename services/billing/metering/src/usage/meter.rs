@@ -4,11 +4,10 @@ use std::ops::Deref;
 
 use meridian_gateway::Gateway;
 use meridian_reads::context::NodeContext;
-use meridian_reads::reads::Reads;
 use meridian_reads::erased_arc::ErasedArc;
+use meridian_reads::reads::Reads;
 
 use super::bookkeeping::Bookkeeping;
-
 
 /// Writes this node's usage to `system/usage`, and reads that stream into the ledger. Cheap to clone.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ mod clerk;
 mod counts;
 mod folding;
 mod kept_reports;
+pub mod meter;
 mod readings;
 pub mod tasks;
 pub(crate) mod writing;
-pub mod meter;

@@ -12,8 +12,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use meridian_gateway::publish::durability::FramePlace;
 use meridian_gateway::own_events::publish_own;
+use meridian_gateway::publish::durability::FramePlace;
 
 /// A batch has frames of so many bytes, or one.
 const BATCH_BYTES: usize = 512 << 10;

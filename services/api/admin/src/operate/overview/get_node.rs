@@ -6,39 +6,37 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::admin::Admin;
 use meridian_reads::node_word::usage;
 
-
-    /// This node.
-    ///
-    /// # Errors
-    /// NOT_READY: its catalog does not have it yet.
-    pub(crate) async fn node_sheet(
-        admin: &Admin,
-        request: &v1::GetNodeRequest,
-    ) -> Result<v1::GetNodeResponse, ApiError> {
-        let asked_at_ms = admin.clock().now().0;
-        let me = admin.me().node;
-        let node = admin.node_rows().into_iter().find(|row| row.id == me.0);
-        let node = node.ok_or_else(|| {
-            ApiError::new(Reason::NotReady, format!("node {me} is not in the catalog yet; try again"))
-        })?;
-        let surroundings = admin.surroundings();
-        let condition = surroundings.condition(request.measure).await;
-        let quarantined: u64 = admin.host().all().iter().map(|shard| shard.quarantined().0).sum();
-        let metrics = surroundings.metrics().await;
-        Ok(v1::GetNodeResponse {
-            node: Some(node),
-            usage: usage(admin.reads()),
-            configuration: surroundings.configuration(),
-            metrics,
-            log: surroundings.last_trouble(usize::try_from(request.log_lines).unwrap_or(usize::MAX)),
-            condition: Some(v1::NodeCondition {
-                asked_at_ms,
-                max_feature_level: MAX_FEATURE_LEVEL,
-                quarantined_frames: quarantined,
-                // Last, as the answer leaves now.
-                answered_at_ms: admin.clock().now().0,
-                ..condition
-            }),
-        })
-    }
-
+/// This node.
+///
+/// # Errors
+/// NOT_READY: its catalog does not have it yet.
+pub(crate) async fn node_sheet(
+    admin: &Admin,
+    request: &v1::GetNodeRequest,
+) -> Result<v1::GetNodeResponse, ApiError> {
+    let asked_at_ms = admin.clock().now().0;
+    let me = admin.me().node;
+    let node = admin.node_rows().into_iter().find(|row| row.id == me.0);
+    let node = node.ok_or_else(|| {
+        ApiError::new(Reason::NotReady, format!("node {me} is not in the catalog yet; try again"))
+    })?;
+    let surroundings = admin.surroundings();
+    let condition = surroundings.condition(request.measure).await;
+    let quarantined: u64 = admin.host().all().iter().map(|shard| shard.quarantined().0).sum();
+    let metrics = surroundings.metrics().await;
+    Ok(v1::GetNodeResponse {
+        node: Some(node),
+        usage: usage(admin.reads()),
+        configuration: surroundings.configuration(),
+        metrics,
+        log: surroundings.last_trouble(usize::try_from(request.log_lines).unwrap_or(usize::MAX)),
+        condition: Some(v1::NodeCondition {
+            asked_at_ms,
+            max_feature_level: MAX_FEATURE_LEVEL,
+            quarantined_frames: quarantined,
+            // Last, as the answer leaves now.
+            answered_at_ms: admin.clock().now().0,
+            ..condition
+        }),
+    })
+}

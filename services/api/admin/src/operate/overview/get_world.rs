@@ -5,65 +5,63 @@ use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
-use meridian_overview::{Heard, STORED_MS, view};
 use crate::operate::overview::far_regions::ask_region;
+use meridian_overview::{Heard, STORED_MS, view};
 
+/// All regions and the links between them.
+///
+/// # Errors
+/// NOT_READY: the node is stopping, or has just started.
+pub(crate) async fn world(
+    admin: &Admin,
+    request: &v1::GetWorldRequest,
+) -> Result<v1::GetWorldResponse, ApiError> {
+    admin.check_readable()?;
+    let rows = admin.region_rows();
+    let id = |row: &v1::Region| RegionId(u16::try_from(row.id).unwrap_or_default());
+    join_all(rows.iter().map(|row| listen_to(admin, id(row)))).await;
+    let at_ms = admin.clock().now().0;
+    let after_ms = match request.history_ms {
+        0 => u64::MAX,
+        history => at_ms.saturating_sub(history.min(STORED_MS)),
+    };
+    let nodes = admin.node_rows();
+    let heard = rows.into_iter().map(|row| {
+        let (word, silent) = admin.reads().world_notes().told(id(&row), after_ms);
+        let nodes = nodes.iter().filter(|node| node.region == row.name);
+        let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
+        let v1::Region { id, name, incarnation, shards } = row;
+        let row = v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
+        Heard { row, word, silent }
+    });
+    let (regions, links) = view(&heard.collect::<Vec<_>>());
+    Ok(v1::GetWorldResponse {
+        cluster_uuid: admin.me().cluster.to_string(),
+        environment: admin.gateway().config().environment.as_ref().map(|environment| v1::Environment {
+            name: environment.name.clone(),
+            colour: environment.colour.clone(),
+        }),
+        node: admin.me().node.0,
+        region: admin.me().region.to_string(),
+        at_ms,
+        regions,
+        links,
+        feature_level: admin.catalog().state().feature_level(),
+        catalog_voters: admin.catalog().status().voters.iter().map(|node| node.0).collect(),
+    })
+}
 
-    /// All regions and the links between them.
-    ///
-    /// # Errors
-    /// NOT_READY: the node is stopping, or has just started.
-    pub(crate) async fn world(
-        admin: &Admin,
-        request: &v1::GetWorldRequest,
-    ) -> Result<v1::GetWorldResponse, ApiError> {
-        admin.check_readable()?;
-        let rows = admin.region_rows();
-        let id = |row: &v1::Region| RegionId(u16::try_from(row.id).unwrap_or_default());
-        join_all(rows.iter().map(|row| listen_to(admin, id(row)))).await;
-        let at_ms = admin.clock().now().0;
-        let after_ms = match request.history_ms {
-            0 => u64::MAX,
-            history => at_ms.saturating_sub(history.min(STORED_MS)),
-        };
-        let nodes = admin.node_rows();
-        let heard = rows.into_iter().map(|row| {
-            let (word, silent) = admin.reads().world_notes().told(id(&row), after_ms);
-            let nodes = nodes.iter().filter(|node| node.region == row.name);
-            let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
-            let v1::Region { id, name, incarnation, shards } = row;
-            let row = v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
-            Heard { row, word, silent }
+/// Has a region asked if that is due, and waits for its answer. The question goes on without whoever wanted to know.
+async fn listen_to(admin: &Admin, region: RegionId) {
+    if let Some(question) = admin.reads().world_notes().ask(region) {
+        let admin = admin.with_gateway(admin.gateway().as_node());
+        tokio::spawn(async move {
+            let answer = tokio::select! {
+                answer = ask_region(&admin, region, question) => answer,
+                () = admin.until_draining() => Err("this node is stopping".to_owned()),
+            };
+            admin.reads().world_notes().hear(region, answer);
         });
-        let (regions, links) = view(&heard.collect::<Vec<_>>());
-        Ok(v1::GetWorldResponse {
-            cluster_uuid: admin.me().cluster.to_string(),
-            environment: admin.gateway().config().environment.as_ref().map(|environment| v1::Environment {
-                name: environment.name.clone(),
-                colour: environment.colour.clone(),
-            }),
-            node: admin.me().node.0,
-            region: admin.me().region.to_string(),
-            at_ms,
-            regions,
-            links,
-            feature_level: admin.catalog().state().feature_level(),
-            catalog_voters: admin.catalog().status().voters.iter().map(|node| node.0).collect(),
-        })
     }
-
-    /// Has a region asked if that is due, and waits for its answer. The question goes on without whoever wanted to know.
-    async fn listen_to(admin: &Admin, region: RegionId) {
-        if let Some(question) = admin.reads().world_notes().ask(region) {
-            let admin = admin.with_gateway(admin.gateway().as_node());
-            tokio::spawn(async move {
-                let answer = tokio::select! {
-                    answer = ask_region(&admin, region, question) => answer,
-                    () = admin.until_draining() => Err("this node is stopping".to_owned()),
-                };
-                admin.reads().world_notes().hear(region, answer);
-            });
-        }
-        admin.reads().world_notes().until_heard(region).await;
-    }
-
+    admin.reads().world_notes().until_heard(region).await;
+}

@@ -8,7 +8,6 @@ use meridian_metadata::catalog::NodeRow;
 use meridian_wire::v1;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::admin::Admin;
 use crate::operate::address_checks::connect_as_client;
 use crate::operate::node_proxy::causes;
 use meridian_overview::{RegionParts, gather};
@@ -16,22 +15,20 @@ use meridian_overview::{RegionParts, gather};
 /// How long one may take.
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
 
-
-    /// What the nodes of an older region say together.
-    pub(super) async fn ask_older_region(admin: &Admin, nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
-        let asked = join_all(nodes.iter().map(|node| async {
-            let (lag, topology) =
-                join(older_lag(&node.client_address), older_topology(&node.client_address)).await;
-            (lag.map_err(|why| format!("node {}: {why}", node.id)), topology)
-        }));
-        let (told, topologies): (Vec<_>, Vec<_>) = asked.await.into_iter().unzip();
-        let lag = gather(told)?;
-        let topology = topologies.into_iter().find_map(Result::ok).unwrap_or_default();
-        let region = topology.regions.into_iter().find(|region| region.name == topology.region);
-        let nodes = topology.nodes.into_iter().filter(|node| node.region == topology.region).collect();
-        Ok(RegionParts::of_lag(region.unwrap_or_default(), lag, nodes).into_word())
-    }
-
+/// What the nodes of an older region say together.
+pub(super) async fn ask_older_region(nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
+    let asked = join_all(nodes.iter().map(|node| async {
+        let (lag, topology) =
+            join(older_lag(&node.client_address), older_topology(&node.client_address)).await;
+        (lag.map_err(|why| format!("node {}: {why}", node.id)), topology)
+    }));
+    let (told, topologies): (Vec<_>, Vec<_>) = asked.await.into_iter().unzip();
+    let lag = gather(told)?;
+    let topology = topologies.into_iter().find_map(Result::ok).unwrap_or_default();
+    let region = topology.regions.into_iter().find(|region| region.name == topology.region);
+    let nodes = topology.nodes.into_iter().filter(|node| node.region == topology.region).collect();
+    Ok(RegionParts::of_lag(region.unwrap_or_default(), lag, nodes).into_word())
+}
 
 /// How far an older node's links are.
 pub(super) async fn older_lag(address: &str) -> Result<v1::GetLagResponse, String> {

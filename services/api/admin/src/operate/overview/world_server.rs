@@ -38,10 +38,12 @@ impl WorldService for WorldServer {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
         let admin = self.admin.get().ok_or_else(not_ready)?;
         let (_, extensions, request) = request.into_parts();
-        let hello = request
-            .from
-            .as_ref()
-            .ok_or_else(|| ApiError::new(Reason::PeerRefused, "the request does not identify the sending node (no Hello message)"))?;
+        let hello = request.from.as_ref().ok_or_else(|| {
+            ApiError::new(
+                Reason::PeerRefused,
+                "the request does not identify the sending node (no Hello message)",
+            )
+        })?;
         let peer = PeerHello::received(hello, &extensions)?;
         peer.check(admin.me())?;
         (self.vetting)(&peer)?;

@@ -15,18 +15,18 @@ use v1::subscribe_response::Response as Out;
 use super::learn::KnownKeys;
 use super::{End, Subscription, signed};
 use crate::gateway::quota_table::limit::Limit;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
-use meridian_reads::peers::PeerError;
-use meridian_reads::read_source::ReadSource;
+use crate::quotas::counting::count_read;
 use crate::subscribe::delivered::Delivered;
 use crate::subscribe::delivery_format::{self, ANSWER_OVERHEAD, Parts};
 use crate::subscribe::far_lanes::Missing;
 use crate::subscribe::packing::Answers;
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
 use crate::subscribe::time_filter::Selected;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
+use meridian_reads::peers::PeerError;
+use meridian_reads::read_source::ReadSource;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
-use crate::quotas::counting::count_read;
 
 /// Why offsets have no events.
 const NOT_KEPT: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
@@ -300,7 +300,9 @@ impl Subscription {
         let limit = self.merge_read_limit(lane, limit);
         let read = || async move {
             match source {
-                ReadSource::At(node) => gateway.reads().peers().read_lane(node, lane, from, limit as u64).await,
+                ReadSource::At(node) => {
+                    gateway.reads().peers().read_lane(node, lane, from, limit as u64).await
+                }
                 ReadSource::Here | ReadSource::Nowhere => {
                     gateway.reads().read_here(lane, from, limit).await.map_err(PeerError::Refused)
                 }
@@ -385,7 +387,8 @@ impl Subscription {
         let (budget, limit) = self.read_at_once();
         let limit = self.merge_read_limit(lane, limit);
         while let Some(holder) = self.far.holder(lane, from, missing).cloned() {
-            let read = || gateway.reads().peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
+            let read =
+                || gateway.reads().peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
             match self.while_alive(out, read_with_room(&budget, limit, read)).await? {
                 Ok((mut batches, _, room)) => {
                     // The rest is read here.

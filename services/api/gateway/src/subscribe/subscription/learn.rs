@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use super::{End, Subscription};
 use crate::gateway::Gateway;
-use meridian_reads::extents::Extent;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
 use crate::subscribe::awaited_repairs::AwaitedRepairs;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::packing::Answers;
+use meridian_reads::extents::Extent;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
@@ -229,7 +229,10 @@ impl Learner {
         read_with_room(&gateway.budgets().delivery, limit, || async move {
             let here = |_| gateway.reads().read_here(lane, from, limit);
             let there = |node, _| async move {
-                Ok((gateway.reads().peers().read_lane(node, lane, from, limit as u64).await?, BTreeSet::new()))
+                Ok((
+                    gateway.reads().peers().read_lane(node, lane, from, limit as u64).await?,
+                    BTreeSet::new(),
+                ))
             };
             let read = gateway.reads().gather_all([shard], here, there).await?;
             read.into_iter().next().map(committed).ok_or_else(|| gateway.reads().shard_unreachable(shard))

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use super::{Order, Subscription};
 use crate::gateway::Gateway;
-use meridian_reads::origin_ends_cache::{OriginEnds, SharedEnds};
-use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::lane_watch::GrowthWatch;
 use crate::subscribe::lane_merge::LaneMerge;
 use crate::subscribe::read_plan::{DueRead, ReadPlan};
+use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::lane_watch::GrowthWatch;
+use meridian_reads::origin_ends_cache::{OriginEnds, SharedEnds};
 use meridian_transport::byte_budget::BytePermit;
 
 /// The lanes of a family share this many bytes per read while they wait for each other.

@@ -4,10 +4,10 @@ use meridian_types::Lane;
 use meridian_wire::v1;
 use meridian_wire::v1::stalled_transaction::State;
 
-use crate::gateway::Gateway;
 use super::Subscription;
-use meridian_overview::STALLED_AFTER;
+use crate::gateway::Gateway;
 use meridian_metadata::placement::Skip;
+use meridian_overview::STALLED_AFTER;
 use meridian_types::Offset;
 
 /// The most transactions that a mark names.
@@ -32,8 +32,10 @@ impl Subscription {
 
     /// A skip appends nothing to a lane, so nothing else wakes its readers.
     pub(super) fn resume_skipped(&mut self) {
-        let skipped =
-            self.plan.blocked().filter(|(lane, offset, _)| *offset < self.gateway.reads().skipped_before(*lane));
+        let skipped = self
+            .plan
+            .blocked()
+            .filter(|(lane, offset, _)| *offset < self.gateway.reads().skipped_before(*lane));
         let lanes: Vec<Lane> = skipped.map(|(lane, ..)| lane).collect();
         for lane in lanes {
             self.plan.again(lane);
@@ -41,58 +43,56 @@ impl Subscription {
     }
 }
 
-
-
-    /// Names a transaction, and says what its state means for readers.
-    pub fn describe_transaction(
-        gateway: &Gateway,
-        lane: Lane,
-        first: Offset,
-        state: State,
-    ) -> v1::StalledTransaction {
-        let catalog = gateway.catalog().state();
-        let origin = catalog.region(lane.origin.region).map(|row| row.name.to_string()).unwrap_or_default();
-        let stream = catalog.stream(lane.stream).and_then(|row| {
-            let tenant = catalog.tenant(row.tenant)?.name.to_string();
-            Some(v1::StreamRef { tenant, stream: row.name.to_string() })
-        });
-        let (name, home) = (stream.as_ref().map_or("?", |named| named.stream.as_str()), &gateway.me().region);
-        let tenant = stream.as_ref().map_or("?", |named| named.tenant.as_str());
-        let effect = match state {
-            State::Stalled | State::Unspecified => format!(
-                "is open and region {origin} is unreachable. Readers cannot receive the partition's \
+/// Names a transaction, and says what its state means for readers.
+pub fn describe_transaction(
+    gateway: &Gateway,
+    lane: Lane,
+    first: Offset,
+    state: State,
+) -> v1::StalledTransaction {
+    let catalog = gateway.catalog().state();
+    let origin = catalog.region(lane.origin.region).map(|row| row.name.to_string()).unwrap_or_default();
+    let stream = catalog.stream(lane.stream).and_then(|row| {
+        let tenant = catalog.tenant(row.tenant)?.name.to_string();
+        Some(v1::StreamRef { tenant, stream: row.name.to_string() })
+    });
+    let (name, home) = (stream.as_ref().map_or("?", |named| named.stream.as_str()), &gateway.me().region);
+    let tenant = stream.as_ref().map_or("?", |named| named.tenant.as_str());
+    let effect = match state {
+        State::Stalled | State::Unspecified => format!(
+            "is open and region {origin} is unreachable. Readers cannot receive the partition's \
                  later events from {origin}. Wait until the region is back, or run `meridian transaction \
                  skip {name} --tenant {tenant} --region {home}`"
-            ),
-            State::Skipped => "was skipped and its outcome is unknown: readers get a gap".to_owned(),
-            State::Committed => {
-                "was committed after it was skipped; to get the transaction's events, consume again from \
-                 that offset".to_owned()
-            }
-        };
-        let message = format!(
-            "the transaction at offset {first} of stream {name}, partition {} from {origin}, {effect}",
-            lane.partition
-        );
-        v1::StalledTransaction {
-            lane: Some(lane.into()),
-            stream,
-            origin_region: origin,
-            state: state.into(),
-            first: first.0,
-            message,
-            ..v1::StalledTransaction::default()
+        ),
+        State::Skipped => "was skipped and its outcome is unknown: readers get a gap".to_owned(),
+        State::Committed => {
+            "was committed after it was skipped; to get the transaction's events, consume again from \
+                 that offset"
+                .to_owned()
         }
+    };
+    let message = format!(
+        "the transaction at offset {first} of stream {name}, partition {} from {origin}, {effect}",
+        lane.partition
+    );
+    v1::StalledTransaction {
+        lane: Some(lane.into()),
+        stream,
+        origin_region: origin,
+        state: state.into(),
+        first: first.0,
+        message,
+        ..v1::StalledTransaction::default()
     }
+}
 
-
-    pub fn describe_skip(gateway: &Gateway, skip: &Skip) -> v1::StalledTransaction {
-        let (state, since) =
-            skip.committed_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
-        v1::StalledTransaction {
-            producer_id: skip.producer.0,
-            next: skip.next.0,
-            age_ms: gateway.clock().now().0.saturating_sub(since.0),
-            ..describe_transaction(gateway, skip.lane, skip.first, state)
-        }
+pub fn describe_skip(gateway: &Gateway, skip: &Skip) -> v1::StalledTransaction {
+    let (state, since) =
+        skip.committed_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
+    v1::StalledTransaction {
+        producer_id: skip.producer.0,
+        next: skip.next.0,
+        age_ms: gateway.clock().now().0.saturating_sub(since.0),
+        ..describe_transaction(gateway, skip.lane, skip.first, state)
     }
+}

@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_types::{Cursor, Hlc, Partition};
+use meridian_types::{Cursor, Hlc};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::stream::{ORIGIN, REGION, Stream};
+use super::stream::{REGION, Stream};
 
 /// A session's time, where the member does not say it.
 const SESSION_MS: u64 = 10_000;
@@ -183,24 +183,26 @@ impl Group {
     }
 
     /// Keeps how far a member has come; the partitions that are not its own any more.
+    ///
+    /// `fixed` replaces the member's balanced assignment.
     pub(super) fn commit(
         &mut self,
         request: &v1::CommitRequest,
         cursor: &Cursor,
+        fixed: Option<Vec<v1::AssignedPartition>>,
         (now, latest): (u64, Hlc),
     ) -> Vec<u32> {
         self.bury(now, latest);
         self.committed_ms = now;
+        let assigned = fixed.unwrap_or_else(|| self.assigned(&request.member));
         let mut lost = Vec::new();
         for held in &request.holds {
-            let share = self.shares.get(held.partition as usize);
-            if share.is_none_or(|share| share.epoch != held.epoch || !share.is_of(&request.member)) {
+            if !assigned.iter().any(|row| (row.partition, row.epoch) == (held.partition, held.epoch)) {
                 lost.push(held.partition);
                 continue;
             }
-            let partition = Partition(held.partition);
-            if cursor.has(ORIGIN, partition) {
-                self.committed.set(ORIGIN, partition, cursor.next(ORIGIN, partition));
+            for (lane, next) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == held.partition) {
+                self.committed.set(lane.origin, lane.partition, next);
             }
         }
         lost

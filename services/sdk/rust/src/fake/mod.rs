@@ -39,10 +39,12 @@
 //! administration. Such calls return an error. All events stay in memory until the bus and its clients are dropped.
 
 mod group;
+mod hooks;
 mod queue;
 mod region;
 mod serve;
 mod stream;
+mod testing;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -57,6 +59,8 @@ use meridian_wire::v1::stream_service_server::StreamServiceServer;
 use tokio::io::DuplexStream;
 use tonic::transport::Server;
 
+#[doc(hidden)]
+pub use self::hooks::Hooks;
 use self::region::Region;
 use self::serve::Face;
 use crate::client::{Inside, MESSAGE_BYTES};
@@ -90,7 +94,7 @@ impl FakeBus {
     /// If `partitions` is not between 1 and 1,024, or if the stream already exists.
     #[must_use]
     pub fn with_stream(self, name: &str, partitions: u32) -> Self {
-        let of = v1::StreamRef { tenant: ClientOptions::default().tenant.into(), stream: name.to_owned() };
+        let of = stream_ref(name);
         let settings = v1::StreamSettings { partitions, ..v1::StreamSettings::default() };
         let created = self.region.act(|state, now| state.create(Some(&of), settings, now));
         assert!(matches!(created, Ok((_, true))), "cannot create stream {name}: {created:?}");
@@ -107,6 +111,11 @@ impl FakeBus {
         let region = Arc::clone(&self.region);
         Client::inside(Inside(Arc::new(move || connection(&region))), options)
     }
+}
+
+/// Names a stream of the default tenant.
+fn stream_ref(name: &str) -> v1::StreamRef {
+    v1::StreamRef { tenant: ClientOptions::default().tenant.into(), stream: name.to_owned() }
 }
 
 /// A connection whose other end answers.

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
+use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event, Header};
-use meridian_types::{Cursor, Hlc, Lane, Origin, StreamId, Timestamp};
+use meridian_types::{Cursor, Hlc, Lane, Origin, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::group::Group;
+use super::hooks::Hooks;
 use super::queue::{Letter, Queue, effective};
 use super::stream::Stream;
 use crate::StartFrom;
@@ -83,12 +85,14 @@ type Name = (String, String);
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) streams: BTreeMap<Name, Stream>,
-    groups: BTreeMap<(StreamId, String), Group>,
+    pub(super) groups: BTreeMap<(StreamId, String), Group>,
     queues: BTreeMap<(StreamId, String), Queue>,
     hlc: Hlc,
     last_stream: u64,
     last_producer: i64,
     changes: u64,
+    /// `None` except in Meridian's own tests.
+    pub(super) hooks: Option<Hooks>,
 }
 
 fn name(of: Option<&v1::StreamRef>) -> Name {
@@ -208,6 +212,31 @@ impl State {
         Ok(published)
     }
 
+    /// Appends a batch of any origin, without waking readers.
+    pub(super) fn mirror(
+        &mut self,
+        of: Option<&v1::StreamRef>,
+        lane: (Partition, Origin),
+        batch: Bytes,
+        now: u64,
+    ) -> Result<(), ApiError> {
+        self.hlc = self.hlc.tick(Timestamp(now));
+        self.streams.get_mut(&name(of)).ok_or_else(|| no_stream(of))?.mirror(lane, batch, self.hlc)
+    }
+
+    /// Logs a call in the hooks. Returns whether there are hooks.
+    pub(super) fn record(&mut self, log: impl FnOnce(&mut Hooks)) -> bool {
+        let Some(hooks) = &mut self.hooks else { return false };
+        log(hooks);
+        self.changes += 1;
+        true
+    }
+
+    /// Returns whether there are hooks and `switch` is on.
+    pub(super) fn is_on(&self, switch: impl FnOnce(&Hooks) -> bool) -> bool {
+        self.hooks.as_ref().is_some_and(switch)
+    }
+
     /// A member's sign of life. The first one makes the group.
     pub(super) fn heartbeat(
         &mut self,
@@ -232,11 +261,18 @@ impl State {
         }
         let before = group.generation;
         group.hear(request, stream.partitions(), (now, self.hlc))?;
+        let partitions = match &mut self.hooks {
+            Some(hooks) => {
+                group.generation += u64::from(hooks.release_revoked(request));
+                hooks.assignment.clone()
+            }
+            None => group.assigned(&request.member),
+        };
         self.changes += u64::from(group.generation != before);
         Ok(v1::HeartbeatResponse {
             stream_id: stream.id().0,
             generation: group.generation,
-            partitions: group.assigned(&request.member),
+            partitions,
             cursor: group.committed.to_bytes().into(),
             next_within_ms: request.session_timeout_ms,
             active_region: String::new(),
@@ -246,8 +282,9 @@ impl State {
 
     pub(super) fn commit(&mut self, request: &v1::CommitRequest, now: u64) -> Result<Vec<u32>, ApiError> {
         let latest = self.hlc;
+        let fixed = self.hooks.as_ref().map(|hooks| hooks.assignment.clone());
         let group = self.group((request.stream.as_ref(), &request.group))?;
-        Ok(group.commit(request, &cursor_of(&request.cursor)?, (now, latest)))
+        Ok(group.commit(request, &cursor_of(&request.cursor)?, fixed, (now, latest)))
     }
 
     fn group(&mut self, (of, name): (Option<&v1::StreamRef>, &str)) -> Result<&mut Group, ApiError> {
@@ -414,7 +451,8 @@ impl State {
             return Err(is_no_queue(name));
         }
         let queue = self.queues.get_mut(&key).ok_or_else(|| no_group(name))?;
-        queue.look(stream, now);
+        // With hooks, leases never expire, so that a slow test sees no redelivery.
+        queue.look(stream, if self.hooks.is_some() { 0 } else { now });
         let answer = act(queue);
         let (letters, to) = (queue.take_letters(), queue.settings.dead_letters.clone());
         if !letters.is_empty() {

@@ -1,9 +1,9 @@
 //! What is published to a stream of the fake bus, at its offsets. Pure.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, Limits, Record, decode, stamped, validate};
+use meridian_batch::{BatchView, Limits, Producer, Record, Sequence, decode, stamped, validate};
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{
     Cursor, Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, ProducerId, RegionId, StreamId,
@@ -22,16 +22,49 @@ const KNOWN_BATCHES: usize = 5;
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) row: v1::Stream,
-    /// By partition.
-    logs: Vec<Log>,
+    logs: BTreeMap<(Partition, Origin), Log>,
 }
 
 #[derive(Debug, Default)]
 struct Log {
     batches: Vec<Stored>,
     end: Offset,
-    /// The last batches of each producer: the first sequence, where it is, and since when.
-    known: HashMap<ProducerId, VecDeque<(i32, Offset, Hlc)>>,
+    sessions: HashMap<ProducerId, Session>,
+}
+
+/// The state of one producer in one lane.
+#[derive(Debug)]
+struct Session {
+    next: Sequence,
+    /// The first sequence, offset and time of the producer's latest batches.
+    recent: VecDeque<(Sequence, Offset, Hlc)>,
+}
+
+impl Log {
+    fn append(&mut self, batch: Bytes, events: u32, hlc: Hlc) {
+        let stored = Stored { base: self.end, events, hlc, bytes: stamped(batch, self.end, LogEpoch(1)) };
+        self.end = stored.next();
+        self.batches.push(stored);
+    }
+
+    /// Records the batch that is about to be appended, or rejects it if it is not the producer's next one.
+    fn advance_session(&mut self, producer: Producer, events: u32, hlc: Hlc) -> Result<(), ApiError> {
+        let Producer { id, sequence, .. } = producer;
+        if sequence != Sequence::ZERO && !self.sessions.contains_key(&id) {
+            return Err(ApiError::new(Reason::ProducerExpired, "the producer's session has expired"));
+        }
+        let session = self.sessions.entry(id).or_insert(Session { next: sequence, recent: VecDeque::new() });
+        if sequence != session.next {
+            let message = format!("expected sequence {}, but received {sequence}", session.next);
+            return Err(ApiError::new(Reason::OutOfSequence, message));
+        }
+        session.next = sequence.plus(events);
+        session.recent.push_back((sequence, self.end, hlc));
+        if session.recent.len() > KNOWN_BATCHES {
+            session.recent.pop_front();
+        }
+        Ok(())
+    }
 }
 
 #[derive(Debug)]
@@ -46,19 +79,31 @@ impl Stored {
     fn next(&self) -> Offset {
         self.base.plus(u64::from(self.events))
     }
+
+    fn to_batch(&self, lane: Lane, first_wanted: Offset) -> v1::Batch {
+        v1::Batch {
+            lane: Some(lane.into()),
+            base_offset: self.base.0,
+            events: self.events,
+            hlc: self.hlc.0,
+            batch: self.bytes.clone(),
+            first_wanted: self.base.max(first_wanted).0,
+        }
+    }
 }
 
 impl Stream {
     pub(super) fn new(row: v1::Stream) -> Self {
-        let mut stream = Self { row, logs: Vec::new() };
+        let mut stream = Self { row, logs: BTreeMap::new() };
         stream.grow();
         stream
     }
 
     /// Has as many partitions as its row says.
     pub(super) fn grow(&mut self) {
-        let partitions = self.partitions() as usize;
-        self.logs.resize_with(partitions, Log::default);
+        for partition in 0..self.partitions() {
+            self.logs.entry((Partition(partition), ORIGIN)).or_default();
+        }
     }
 
     pub(super) fn id(&self) -> StreamId {
@@ -80,8 +125,8 @@ impl Stream {
 
     fn place(&self, next: impl Fn(&Log) -> Offset) -> Cursor {
         let mut cursor = Cursor::start(self.id());
-        for (partition, log) in (0..).zip(&self.logs) {
-            cursor.set(ORIGIN, Partition(partition), next(log));
+        for (&(partition, origin), log) in &self.logs {
+            cursor.set(origin, partition, next(log));
         }
         cursor
     }
@@ -118,7 +163,7 @@ impl Stream {
         let info = validate(&request.batch, &Limits { event_bytes, ..Limits::DEFAULT })
             .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
         let (lane, partitions) = (self.lane(request.partition), self.partitions());
-        let log = self.logs.get_mut(request.partition as usize).ok_or_else(|| {
+        let log = self.logs.get_mut(&(lane.partition, ORIGIN)).ok_or_else(|| {
             let message = format!(
                 "partition {} does not exist: the partition count is {partitions}",
                 request.partition
@@ -126,9 +171,8 @@ impl Stream {
             ApiError::new(Reason::NoSuchPartition, message)
         })?;
         let known = info.producer.and_then(|producer| {
-            let sequence = producer.sequence.get();
-            let batches = log.known.get(&producer.id)?;
-            batches.iter().find(|(first, ..)| *first == sequence).map(|(_, base, hlc)| (*base, *hlc))
+            let mut recent = log.sessions.get(&producer.id)?.recent.iter();
+            recent.find(|(first, ..)| *first == producer.sequence).map(|(_, base, hlc)| (*base, *hlc))
         });
         if known.is_none() && request.partitions > 0 && request.partitions < partitions {
             let error = ApiError::new(Reason::PartitionsChanged, "partitions were added to the stream");
@@ -136,17 +180,10 @@ impl Stream {
         }
         let (base, hlc) = known.unwrap_or((log.end, hlc));
         if known.is_none() {
-            let bytes = stamped(request.batch.clone(), base, LogEpoch(1));
-            let stored = Stored { base, events: info.events, hlc, bytes };
-            log.end = stored.next();
-            log.batches.push(stored);
             if let Some(producer) = info.producer {
-                let batches = log.known.entry(producer.id).or_default();
-                batches.push_back((producer.sequence.get(), base, hlc));
-                if batches.len() > KNOWN_BATCHES {
-                    batches.pop_front();
-                }
+                log.advance_session(producer, info.events, hlc)?;
             }
+            log.append(request.batch.clone(), info.events, hlc);
         }
         let first = v1::Position {
             lane: Some(lane.into()),
@@ -160,30 +197,57 @@ impl Stream {
 
     /// The next batch behind a cursor, which moves on; in the order in which they were stored. None named: of all partitions.
     pub(super) fn next_batch(&self, next: &mut Cursor, only: &[u32]) -> Option<v1::Batch> {
-        let mut found: Option<(u32, &Stored)> = None;
-        for (partition, log) in (0..).zip(&self.logs) {
-            if !only.is_empty() && !only.contains(&partition) {
-                continue;
-            }
-            let wanted = next.next(ORIGIN, Partition(partition));
-            let at = log.batches.partition_point(|stored| stored.next() <= wanted);
-            if let Some(stored) = log.batches.get(at)
-                && found.is_none_or(|(_, earliest)| stored.hlc < earliest.hlc)
-            {
-                found = Some((partition, stored));
+        let logs =
+            self.logs.iter().filter(|((partition, _), _)| only.is_empty() || only.contains(&partition.0));
+        let candidates = logs.filter_map(|(&(partition, origin), log)| {
+            let wanted = next.next(origin, partition);
+            let stored = log.batches.get(log.batches.partition_point(|stored| stored.next() <= wanted))?;
+            Some((Lane { stream: self.id(), partition, origin }, wanted, stored))
+        });
+        let (lane, wanted, stored) = candidates.min_by_key(|(.., stored)| stored.hlc)?;
+        next.set(lane.origin, lane.partition, stored.next());
+        Some(stored.to_batch(lane, wanted))
+    }
+
+    /// Appends a batch to a lane of any origin, without checking its producer.
+    pub(super) fn mirror(
+        &mut self,
+        lane: (Partition, Origin),
+        batch: Bytes,
+        hlc: Hlc,
+    ) -> Result<(), ApiError> {
+        let info = validate(&batch, &Limits::STORED)
+            .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
+        self.logs.entry(lane).or_default().append(batch, info.events, hlc);
+        Ok(())
+    }
+
+    /// Returns the batches of each lane.
+    pub(super) fn batches(&self) -> BTreeMap<(Partition, Origin), Vec<v1::Batch>> {
+        let mut lanes = BTreeMap::new();
+        for (&(partition, origin), log) in &self.logs {
+            let lane = Lane { stream: self.id(), partition, origin };
+            let batches = log.batches.iter().map(|stored| stored.to_batch(lane, stored.base));
+            lanes.insert((partition, origin), batches.collect());
+        }
+        lanes
+    }
+
+    /// Flips a bit in each batch for whose lane and base offset `filter` returns true.
+    pub(super) fn corrupt(&mut self, filter: impl Fn(Lane, Offset) -> bool) {
+        let stream = self.id();
+        for (&(partition, origin), log) in &mut self.logs {
+            let lane = Lane { stream, partition, origin };
+            for stored in log.batches.iter_mut().filter(|stored| filter(lane, stored.base)) {
+                let mut bytes = stored.bytes.to_vec();
+                bytes[stored.bytes.len() - 1] ^= 1;
+                stored.bytes = bytes.into();
             }
         }
-        let (partition, stored) = found?;
-        let wanted = next.next(ORIGIN, Partition(partition));
-        next.set(ORIGIN, Partition(partition), stored.next());
-        Some(v1::Batch {
-            lane: Some(self.lane(partition).into()),
-            base_offset: stored.base.0,
-            events: stored.events,
-            hlc: stored.hlc.0,
-            batch: stored.bytes.clone(),
-            first_wanted: stored.base.max(wanted).0,
-        })
+    }
+
+    pub(super) fn expire_producers(&mut self) {
+        self.logs.values_mut().for_each(|log| log.sessions.clear());
     }
 }
 

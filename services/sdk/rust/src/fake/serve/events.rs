@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt as _};
+use meridian_batch::BatchView;
 use meridian_types::{Cursor, Timestamp};
 use meridian_wire::v1::event_service_server::EventService;
 use meridian_wire::v1::publish_batches_response::Result as Outcome;
@@ -65,7 +66,8 @@ impl EventService for Face {
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let mut requests = request.into_inner();
-        let Some(v1::SubscribeRequest { request: Some(Asked::Start(start)) }) = requests.message().await?
+        let Some(v1::SubscribeRequest { request: Some(Asked::Start(mut start)) }) =
+            requests.message().await?
         else {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
@@ -73,6 +75,9 @@ impl EventService for Face {
             )
             .into());
         };
+        if self.0.act(|state, _| state.is_on(|hooks| hooks.ignores_filters)) {
+            (start.stream_id, start.only_partitions, start.not_before_ms) = (0, Vec::new(), None);
+        }
         let from = match &start.from {
             None | Some(From::Earliest(_)) => StartFrom::Start,
             Some(From::Latest(_)) => StartFrom::End,
@@ -124,6 +129,11 @@ impl EventService for Face {
     }
 }
 
+/// Returns whether every event of the batch is older than `time_ms`.
+fn is_before(batch: &v1::Batch, time_ms: u64) -> bool {
+    BatchView::new(&batch.batch).is_ok_and(|view| view.max_timestamp().unsigned_abs() < time_ms)
+}
+
 /// Sends what there is within the reader's credit, until one of the two goes.
 async fn feed(
     face: Face,
@@ -147,6 +157,11 @@ async fn feed(
                 (stream.id() == next.stream).then(|| stream.next_batch(&mut next, &start.only_partitions))
             })?;
             let Some(batch) = batch else { break };
+            if start.not_before_ms.is_some_and(|time| is_before(&batch, time)) {
+                let (first, next) = (batch.first_wanted, batch.base_offset + u64::from(batch.events));
+                send(Message::Skipped(v1::Skipped { lane: batch.lane, first, next })).await?;
+                continue;
+            }
             credit -= batch.batch.len() as i64;
             send(Message::Batch(batch)).await?;
         }

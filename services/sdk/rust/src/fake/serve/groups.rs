@@ -15,9 +15,13 @@ impl GroupService for Face {
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
         let request = request.into_inner();
+        self.0.act(|state, _| state.record(|hooks| hooks.heartbeats.push(request.clone())));
         let mut until = None;
         let answer = self.0.ask(|state, now| {
             let until = *until.get_or_insert(now + request.wait_ms);
+            if state.is_on(|hooks| hooks.mutes_heartbeats) {
+                return Ok(Asked::Again(u64::MAX));
+            }
             let answer = state.heartbeat(&request, now)?;
             let has_news = answer.generation != request.generation || request.leaves;
             Ok(if has_news || now >= until { Asked::Answer(answer) } else { Asked::Again(until) })

@@ -34,6 +34,7 @@ impl QueueService for Face {
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
         let request = request.into_inner();
         let of = (request.stream.as_ref(), request.group.as_str());
+        self.0.act(|state, _| state.record(|hooks| hooks.receives.push(request.clone())));
         let mut until = None;
         let events = self.0.ask(|state, now| {
             let until = *until.get_or_insert(now + request.wait_ms);
@@ -43,7 +44,9 @@ impl QueueService for Face {
             let again = due.map_or(until, |due| due.min(until));
             Ok(if events.is_empty() && now < until { Asked::Again(again) } else { Asked::Answer(events) })
         });
-        Ok(Response::new(v1::ReceiveResponse { events: events.await?, ..Default::default() }))
+        let events = events.await?;
+        self.0.act(|state, _| state.record(|hooks| hooks.leases.extend_from_slice(&events)));
+        Ok(Response::new(v1::ReceiveResponse { events, ..Default::default() }))
     }
 
     async fn settle(
@@ -52,9 +55,12 @@ impl QueueService for Face {
     ) -> Result<Response<v1::SettleResponse>, Status> {
         let v1::SettleRequest { stream, group, settlements, .. } = request.into_inner();
         let leases = self.0.act(|state, now| {
+            state.record(|hooks| hooks.settlements.extend_from_slice(&settlements));
+            let is_lost = state.is_on(|hooks| hooks.loses_leases);
             state.has_changed();
             state.with_queue((stream.as_ref(), &group), now, |queue| {
-                let settled = settlements.into_iter().map(|settlement| queue.settle(settlement, now));
+                let settled =
+                    settlements.into_iter().map(|settlement| !is_lost && queue.settle(settlement, now));
                 let lost = || {
                     ApiError::new(Reason::LeaseLost, "the lease has expired or was already settled").into()
                 };

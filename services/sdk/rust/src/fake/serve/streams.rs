@@ -6,6 +6,9 @@ use tonic::{Request, Response, Status};
 
 use super::{Face, not_here};
 
+/// The page size of a bus with hooks: small, so that tests exercise paging.
+const TEST_PAGE_SIZE: usize = 2;
+
 #[tonic::async_trait]
 impl StreamService for Face {
     async fn create_stream(
@@ -31,7 +34,7 @@ impl StreamService for Face {
         &self,
         request: Request<v1::ListStreamsRequest>,
     ) -> Result<Response<v1::ListStreamsResponse>, Status> {
-        let v1::ListStreamsRequest { tenant, name_contains, .. } = request.into_inner();
+        let v1::ListStreamsRequest { tenant, name_contains, page_token, .. } = request.into_inner();
         let is_meant = |row: &v1::Stream| {
             let name = row.name.as_ref();
             name.is_some_and(|name| name.tenant == tenant && name.stream.contains(&name_contains))
@@ -39,8 +42,13 @@ impl StreamService for Face {
         let streams: Vec<v1::Stream> = self.0.act(|state, _| {
             state.streams.values().map(|stream| stream.row.clone()).filter(is_meant).collect()
         });
-        let total = streams.len() as u64;
-        Ok(Response::new(v1::ListStreamsResponse { streams, next_page_token: String::new(), total }))
+        let total = streams.len();
+        let page_size = if self.0.act(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
+        let first: usize = page_token.parse().unwrap_or(0);
+        let next = first + page_size;
+        let next_page_token = if next < total { next.to_string() } else { String::new() };
+        let streams = streams.into_iter().skip(first).take(page_size).collect();
+        Ok(Response::new(v1::ListStreamsResponse { streams, next_page_token, total: total as u64 }))
     }
 
     async fn update_stream(
@@ -63,9 +71,10 @@ impl StreamService for Face {
 
     async fn trim_stream(
         &self,
-        _: Request<v1::TrimStreamRequest>,
+        request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        not_here("trim streams")
+        let is_logged = self.0.act(|state, _| state.record(|hooks| hooks.trims.push(request.into_inner())));
+        if is_logged { Ok(Response::new(v1::TrimStreamResponse {})) } else { not_here("trim streams") }
     }
 
     async fn list_deletions(

@@ -1,0 +1,39 @@
+//! Fault switches and call logs for Meridian's own tests.
+
+use meridian_wire::v1;
+
+/// Fault switches and call logs of a fake bus. Not a stable API.
+///
+/// A bus with hooks also behaves differently in four ways: groups use `assignment` instead of balancing, leases never
+/// expire, trims are logged instead of rejected, and streams are listed in pages of two.
+#[derive(Debug, Default)]
+pub struct Hooks {
+    /// Ignores a subscription's stream id, partition filter and time filter, as the first release does.
+    pub ignores_filters: bool,
+    /// Leaves heartbeats unanswered.
+    pub mutes_heartbeats: bool,
+    /// Responds to every settlement with `LEASE_LOST`.
+    pub loses_leases: bool,
+    /// The partitions of every group member. Change it with `FakeBus::reassign`.
+    pub assignment: Vec<v1::AssignedPartition>,
+    /// The heartbeats received, oldest first.
+    pub heartbeats: Vec<v1::HeartbeatRequest>,
+    /// The `Receive` requests received, oldest first.
+    pub receives: Vec<v1::ReceiveRequest>,
+    /// The events leased to workers, oldest first.
+    pub leases: Vec<v1::LeasedEvent>,
+    /// The settlements received, oldest first.
+    pub settlements: Vec<v1::Settlement>,
+    /// The `TrimStream` requests received, oldest first. They delete nothing.
+    pub trims: Vec<v1::TrimStreamRequest>,
+}
+
+impl Hooks {
+    /// Unassigns the revoked partitions that the member no longer holds. Returns whether there were any.
+    pub(super) fn release_revoked(&mut self, request: &v1::HeartbeatRequest) -> bool {
+        let before = self.assignment.len();
+        let is_held = |partition: u32| request.holds.iter().any(|held| held.partition == partition);
+        self.assignment.retain(|row| !row.give_up || is_held(row.partition));
+        self.assignment.len() < before
+    }
+}

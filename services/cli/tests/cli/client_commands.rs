@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use meridian_types::Cursor;
 use serde_json::Value;
 use support::{FakeServer, Faults};
 use tempfile::TempDir;
@@ -74,8 +75,7 @@ fn lines(count: usize) -> Vec<String> {
 }
 
 fn stored(server: &FakeServer, partitions: u32) -> usize {
-    let store = server.store.lock();
-    (0..partitions).map(|partition| store.read("s", partition).len()).sum()
+    (0..partitions).map(|partition| server.read(partition).len()).sum()
 }
 
 fn wait_until(what: &str, so: impl Fn() -> bool) {
@@ -304,7 +304,7 @@ fn ctrl_c_says_what_was_acknowledged() {
     wait_until("three lines are stored while stdin is open", || stored(&server, 1) == 3);
     server.faults(Faults { mute: true, ..Faults::default() });
     stdin.write_all(b"4\n").unwrap();
-    wait_until("the fourth line is sent", || server.store.lock().unanswered > 0);
+    wait_until("the fourth line is sent", || server.control.lock().unanswered > 0);
     publishing.interrupt();
     let output = publishing.end();
     assert_eq!(code(&output), 130, "{}", err(&output));
@@ -497,7 +497,7 @@ fn a_tail_shows_what_comes_at_once_and_ends_with_ctrl_c() {
     let endpoint = server.endpoint();
     let mut consuming = Running::start(command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
     let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
-    wait_until("the tail reads", || server.readers() == 1);
+    wait_until("the tail reads", || server.control.lock().subscriptions == 1);
     assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
     let mut line = String::new();
     tail.read_line(&mut line).unwrap();
@@ -619,7 +619,10 @@ fn what_goes_of_a_stream_is_said_before_it_goes() {
     assert!(
         would_go.starts_with("would delete 3 events in us (received before 2") && would_go.ends_with("Z)\n")
     );
-    let trimmed = || server.store.lock().streams["s"].trimmed.lanes().next().map(|(_, next)| next.0);
+    let trimmed = || {
+        let trim = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
+        Cursor::from_bytes(&trim.before).unwrap().lanes().next().map(|(_, next)| next.0)
+    };
     assert_eq!(trimmed(), None);
     assert!(said(&trim).contains("trimmed stream s"));
     assert_eq!(trimmed(), Some(3));
@@ -664,9 +667,9 @@ fn verify_says_no_with_its_exit_code_and_why() {
     assert!(out(&output).contains("region eu is behind by"), "{}", out(&output));
 
     // The same batches, as a mirror would bring them.
-    for (name, log) in &us.store.lock().streams["s"].lanes {
-        for batch in &log.batches {
-            eu.store.lock().mirror("s", name.1.region.0, name.0.0, &batch.bytes);
+    for ((partition, origin), batches) in us.bus.snapshot("s").unwrap().1 {
+        for batch in batches {
+            eu.mirror(origin.region.0, partition.0, batch.batch);
         }
     }
     let output = verify(&["--json"]);
@@ -682,13 +685,7 @@ fn verify_says_no_with_its_exit_code_and_why() {
     assert_eq!(copy["digest"].as_str().unwrap().len(), 64);
     assert!(copy["end"].as_u64().unwrap() > 0);
 
-    {
-        let mut store = eu.store.lock();
-        let log = store.streams.get_mut("s").unwrap().lanes.values_mut().next().unwrap();
-        let mut bytes = log.batches[0].bytes.to_vec();
-        *bytes.last_mut().unwrap() ^= 1;
-        log.batches[0].bytes = bytes.into();
-    }
+    eu.bus.corrupt(|lane, base| (lane.partition.0, base.0) == (0, 0));
     let output = verify(&[]);
     assert_eq!(code(&output), 1);
     assert!(out(&output).contains("region eu differs from us at offset 0"), "{}", out(&output));
@@ -727,7 +724,7 @@ fn a_cluster_of_several_regions_wants_to_know_which() {
 #[test]
 fn nodes_and_shards_are_listed_and_moved() {
     let nodes = FakeServer::region(40, 1, 2);
-    nodes[0].store.lock().placement.lead(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
+    nodes[0].control.lock().placement.lead(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
     // The first of a list need not run.
     let endpoints = format!("127.0.0.1:9,{}", nodes[1].endpoint());
     let run = |args: &[&str]| run(&[args, &["--endpoint", endpoints.as_str()]].concat());
@@ -761,7 +758,7 @@ fn nodes_and_shards_are_listed_and_moved() {
         "{}",
         err(&added)
     );
-    let asked = nodes[0].store.lock().placement.asked.clone();
+    let asked = nodes[0].control.lock().placement.asked.clone();
     assert_eq!(asked.last().unwrap(), "add 9 in us with d9 at http://h:2 http://h:1");
     let asked = &asked[..asked.len() - 1];
     assert_eq!(asked, ["move Some((1, 1))/3 1 to 2", "drain 2 undo false", "drain 2 undo true", "remove 2"]);
@@ -777,7 +774,7 @@ fn nodes_and_shards_are_listed_and_moved() {
 fn nodes_have_names_and_what_is_done_already_is_no_error() {
     let nodes = FakeServer::region(41, 1, 3);
     {
-        let placement = &mut nodes[0].store.lock().placement;
+        let placement = &mut nodes[0].control.lock().placement;
         placement.lead(|_| Some(1));
         placement.members.insert(3, [1, 2].into());
     }
@@ -801,7 +798,7 @@ fn nodes_have_names_and_what_is_done_already_is_no_error() {
     let back = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
     assert_eq!((code(&back), err(&back).contains("PLACEMENT_REFUSED")), (3, true), "{}", err(&back));
 
-    nodes[0].store.lock().placement.members = (0..16).map(|shard| (shard, [1, 3].into())).collect();
+    nodes[0].control.lock().placement.members = (0..16).map(|shard| (shard, [1, 3].into())).collect();
     let drained = run(&["node", "drain", "us-3", "--wait"]);
     assert_eq!((code(&drained), err(&drained).contains("can be removed")), (0, true), "{}", err(&drained));
     let nobody = run(&["node", "drain", "us-9"]);

@@ -13,12 +13,12 @@ fn region() -> FakeServer {
     let folder = TempDir::new().unwrap();
     let path = file(&folder, "f.ndjson", "1\n2\n3\n");
     assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
-    server.store.lock().group.assign(&[(0, 1)]);
+    server.assign(&[0]);
     server
 }
 
 fn committed(server: &FakeServer) -> u64 {
-    server.store.lock().group.handled(0)
+    server.committed("g", 0)
 }
 
 #[test]
@@ -32,10 +32,10 @@ fn a_member_goes_on_behind_what_was_written_out() {
     let output = command(&args).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (0, "1\n2\n"), "{}", err(&output));
     assert_eq!(committed(&server), 2);
-    assert!(server.store.lock().group.beats.last().unwrap().leaves, "others need not wait");
+    assert!(server.last_heartbeat().leaves, "others need not wait");
 
     // As if the last one had gone without a word.
-    server.store.lock().group.assigned[0].repeated_before_hlc = u64::MAX;
+    server.bus.reassign(|assignment| assignment[0].repeated_before_hlc = u64::MAX);
     let output = at(&server, &["consume", "s", "--group", "g", "--limit", "1", "--with-metadata"]);
     let row = json(&output);
     assert_eq!((&row["value"], &row["may_be_repeated"]), (&"3".into(), &true.into()));
@@ -51,12 +51,12 @@ fn partitions_go_to_others_with_all_that_was_printed() {
     for _ in 0..3 {
         printed.read_line(&mut String::new()).unwrap();
     }
-    server.store.lock().group.take_back(0);
-    wait_until("it lets go", || server.store.lock().group.assigned.is_empty());
+    server.revoke(0);
+    wait_until("it lets go", || server.bus.hooks(|hooks| hooks.assignment.is_empty()));
     assert_eq!(committed(&server), 3);
     consuming.interrupt();
     let output = consuming.end();
     assert_eq!(code(&output), 130, "{}", err(&output));
-    let last = server.store.lock().group.beats.last().unwrap().clone();
+    let last = server.last_heartbeat();
     assert_eq!((last.instance.as_str(), last.leaves), ("g-0", false), "it comes back");
 }

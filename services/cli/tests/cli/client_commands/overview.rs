@@ -18,7 +18,7 @@ fn lag_says_the_same_at_older_nodes() {
     };
     let new = look();
     assert_eq!(new["at_risk"][0]["events"], 7);
-    server.store.lock().placement.is_old = true;
+    server.control.lock().placement.is_old = true;
     assert_eq!(look(), new);
 }
 
@@ -34,7 +34,7 @@ fn a_node_shows_itself() {
     assert_eq!(out(&at(&server, &["node", "show", "--metrics"])), "# EOF\n");
     let nobody = at(&server, &["node", "show", "nobody"]);
     assert_eq!(code(&nobody), 2, "{}", err(&nobody));
-    server.store.lock().placement.is_old = true;
+    server.control.lock().placement.is_old = true;
     let old = at(&server, &["node", "show"]);
     assert_eq!(code(&old), 3);
     assert!(err(&old).contains("does not support this call"), "{}", err(&old));
@@ -48,7 +48,7 @@ fn top_prints_a_single_page_for_pipes() {
     let text = out(&page);
     assert!(text.contains("7 events, 70 B, 0.7 s old") && !text.contains('\x1b'), "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
-    server.store.lock().placement.is_old = true;
+    server.control.lock().placement.is_old = true;
     let old = at(&server, &["top", "--once"]);
     assert!(out(&old).contains("7 events, 70 B"), "{}", err(&old));
 }
@@ -110,7 +110,7 @@ fn an_older_node_is_a_finding_and_no_failure() {
     let server = FakeServer::start(64, 1);
     let fine = at(&server, &["check", "--skip", "development,quorum"]);
     assert_eq!(code(&fine), 0, "{}{}", out(&fine), err(&fine));
-    server.store.lock().placement.is_old = true;
+    server.control.lock().placement.is_old = true;
     let old = at(&server, &["check", "--skip", "development,quorum"]);
     assert_eq!(code(&old), 0, "{}{}", out(&old), err(&old));
     assert!(out(&old).starts_with("WARNING  node 1: runs version 0.1.0"), "{}", out(&old));

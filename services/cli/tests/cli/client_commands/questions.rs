@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{Running, at, code, command};
+use super::{Running, at, code, command, json};
 
 #[test]
 fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
@@ -25,7 +25,7 @@ fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
         // Open to the end: a service may hold the other end and never write.
         let output = deleting.end();
         drop(stdin);
-        let is_there = server.store.lock().streams.contains_key("t");
+        let is_there = server.bus.snapshot("t").is_ok();
         (code(&output), is_there)
     };
     assert_eq!(delete(Some("n\n"), &[]), (2, true));
@@ -41,6 +41,8 @@ fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
         r#"printf 'one\ntwo\n' | while read -r name; do "$0" stream delete "$name" --endpoint "$1"; done"#;
     let looped = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
     assert!(looped.unwrap().status.success());
-    let left: Vec<String> = server.store.lock().streams.keys().cloned().collect();
+    let streams = json(&at(&server, &["stream", "list", "--json"]));
+    let left: Vec<&str> =
+        streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
     assert_eq!(left, ["s"]);
 }

@@ -55,7 +55,7 @@ async fn what_holds_for_a_region_is_asked_of_it() {
     let incarnation =
         client(std::slice::from_ref(&server.endpoint())).admin().restore_region(restore).await.unwrap();
     assert_eq!(incarnation, 2);
-    let asked = server.store.lock().placement.asked.clone();
+    let asked = server.control.lock().placement.asked.clone();
     assert_eq!(asked, ["replicas 5", "restore us 1 without [1, 2]"]);
 }
 
@@ -68,13 +68,13 @@ async fn a_node_behind_one_that_passes_nothing_on_is_dialled() {
     }
     // Its address leads to another node by now: that one is not taken for it.
     let elsewhere = nodes[0].endpoint();
-    nodes[0].store.lock().placement.endpoints.insert(3, elsewhere);
+    nodes[0].control.lock().placement.endpoints.insert(3, elsewhere);
     let short = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
     let short = Client::connect(vec![nodes[0].endpoint()], short).unwrap().admin();
     let lost = short.at([NodeId(3)]).drain_node(NodeId(2), false).await;
     let Err(SdkError::Unreachable { last, .. }) = lost else { panic!("{lost:?}") };
     assert!(last.contains("belongs to node 1"), "{last}");
-    assert_eq!(nodes[0].store.lock().placement.asked, [""; 0]);
+    assert_eq!(nodes[0].control.lock().placement.asked, [""; 0]);
     // Of several the next one answers.
     nodes[1].kill();
     assert_eq!(admin.at([2, 1].map(NodeId)).topology().await.unwrap().node, 1);
@@ -108,7 +108,7 @@ async fn regions_are_compared_over_the_network() {
             let event = meridian_batch::Event { value, timestamp: Timestamp(1), ..Default::default() };
             let mut builder = BatchBuilder::new(Codec::None);
             builder.push(&event).unwrap();
-            server.store.lock().mirror("s", 1, 0, &builder.build().unwrap());
+            server.mirror(1, 0, builder.build().unwrap());
         }
     }
     let copies = [
@@ -118,20 +118,14 @@ async fn regions_are_compared_over_the_network() {
     let report = verify("s", &copies).await;
     assert!(report.agree, "{report:?}");
     assert_eq!(report.events, 50);
-    {
-        let mut store = eu.store.lock();
-        let log = store.streams.get_mut("s").unwrap().lanes.values_mut().next().unwrap();
-        let mut bytes = log.batches[33].bytes.to_vec();
-        *bytes.last_mut().unwrap() ^= 1;
-        log.batches[33].bytes = bytes.into();
-    }
+    eu.bus.corrupt(|_, base| base.0 == 33);
     let report = verify("s", &copies).await;
     assert!(!report.agree);
     let differs = CopyStatus::Differs { differs_at: 33, from: "us".to_owned() };
     assert_eq!(report.lanes[0].copies[1].status, differs);
 
     // A node that digests one lane at a time proves the same; and it is told how far that is.
-    eu.store.lock().placement.is_old = true;
+    eu.control.lock().placement.is_old = true;
     let reached = Mutex::new(Progress::default());
     let again = verify_telling("s", &copies, &|progress| *reached.lock() = progress).await;
     assert_eq!(again, report);

@@ -27,9 +27,9 @@ fn fill(server: &FakeServer, batches: u64, from: u64) -> BTreeMap<(u32, u16), Ve
             lanes.entry((partition, region)).or_default().push(number);
             number += 1;
         }
-        server.store.lock().mirror("s", region, partition, &builder.build().unwrap());
+        server.mirror(region, partition, builder.build().unwrap());
     }
-    server.appended();
+    server.notify();
     lanes
 }
 
@@ -111,6 +111,7 @@ async fn batches_come_whole_and_as_they_are_stored_whatever_breaks_off() {
 #[tokio::test]
 async fn a_reader_of_some_partitions_gets_no_others_from_a_node_that_gives_all() {
     let server = FakeServer::start(7, PARTITIONS);
+    server.bus.hooks(|hooks| hooks.ignores_filters = true);
     let mut expected = fill(&server, 60, 0);
     expected.retain(|(partition, _), _| *partition == 1);
     let client = client(&[server.endpoint()]);
@@ -139,9 +140,9 @@ fn fill_in_disorder(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTr
             }
             number += 1;
         }
-        server.store.lock().mirror("s", region, partition, &builder.build().unwrap());
+        server.mirror(region, partition, builder.build().unwrap());
     }
-    server.appended();
+    server.notify();
     lanes
 }
 
@@ -151,7 +152,7 @@ async fn from_a_time_on_nothing_older_comes_whatever_breaks_off_and_whatever_arr
     let mut cuts = 0;
     for seed in 0..8 {
         let server = FakeServer::start(seed, PARTITIONS);
-        server.store.lock().placement.is_old = seed % 4 == 3;
+        server.bus.hooks(|hooks| hooks.ignores_filters = seed % 4 == 3);
         let proxy = CutProxy::start(server.address, seed, 20_000).await;
         let client = client(std::slice::from_ref(&proxy.endpoint));
         let from = if seed % 2 == 0 { StartFrom::Time(Timestamp(TIME)) } else { StartFrom::Start };
@@ -262,6 +263,7 @@ async fn a_cursor_goes_on_where_it_was_taken() {
 #[tokio::test]
 async fn a_namesake_is_not_taken_for_the_deleted_stream() {
     let server = FakeServer::start(1, PARTITIONS);
+    server.bus.hooks(|hooks| hooks.ignores_filters = true);
     fill(&server, 10, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer =
@@ -333,13 +335,7 @@ async fn a_node_that_listens_and_takes_nobody_in_is_silent() {
 async fn a_damaged_batch_is_an_error_and_not_skipped() {
     let server = FakeServer::start(5, PARTITIONS);
     fill(&server, 10, 0);
-    for log in server.store.lock().streams.get_mut("s").unwrap().lanes.values_mut() {
-        for batch in &mut log.batches {
-            let mut bytes = batch.bytes.to_vec();
-            *bytes.last_mut().unwrap() ^= 1;
-            batch.bytes = bytes.into();
-        }
-    }
+    server.bus.corrupt(|_, _| true);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
     assert!(matches!(consumer.next().await, Err(ConsumeError::Damaged { .. })));

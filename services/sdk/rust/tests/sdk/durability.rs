@@ -11,8 +11,8 @@ const IN_TIME: Duration = Duration::from_secs(60);
 
 /// Another region has all that is stored.
 fn mirror(server: &FakeServer) {
-    server.store.lock().mirrored_to = vec!["eu".to_owned()];
-    server.appended();
+    server.control.lock().mirrored_to = vec!["eu".to_owned()];
+    server.notify();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,7 +30,7 @@ async fn an_event_is_stored_here_first_and_then_there() {
         let (client, ack) = (client.clone(), ack.clone());
         async move { client.await_durable("s", &ack, 2, IN_TIME).await }
     });
-    server.until(|store| store.awaited.len() > 1).await;
+    server.until(|control| control.awaited.len() > 1).await;
     mirror(&server);
     assert_eq!(waits.await.unwrap().unwrap(), ["us", "eu"]);
     let mut next = publisher.send(Event::new("2")).await.unwrap();
@@ -52,10 +52,10 @@ async fn who_waits_for_longer_than_a_call_may_take_asks_again() {
     let publisher = client.publisher("s", small_batches()).await.unwrap();
     let ack = publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     let waits = tokio::spawn(async move { client.await_durable("s", &ack, 2, Duration::MAX).await });
-    server.until(|store| store.awaited.len() > 2).await;
+    server.until(|control| control.awaited.len() > 2).await;
     mirror(&server);
     assert_eq!(waits.await.unwrap().unwrap(), ["us", "eu"]);
-    let awaited = server.store.lock().awaited.clone();
+    let awaited = server.control.lock().awaited.clone();
     assert!(awaited.iter().all(|asked| *asked == (2, 1000)), "{awaited:?}");
 }
 

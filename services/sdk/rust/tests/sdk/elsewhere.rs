@@ -23,7 +23,7 @@ async fn send(publisher: &Publisher, number: usize) -> Delivery {
 
 /// The numbers that a region holds, in its order.
 fn values(server: &FakeServer) -> Vec<usize> {
-    let records = server.store.lock().read("s", 0);
+    let records = server.read(0);
     let values = records.into_iter().map(|record| record.event.value.unwrap());
     values.map(|value| std::str::from_utf8(&value).unwrap().parse().unwrap()).collect()
 }
@@ -88,7 +88,7 @@ async fn play(scenario: Scenario) {
                 }
             }
             Step::Silence(region) => {
-                servers[region.as_str()].store.lock().placement.silent.insert(1);
+                servers[region.as_str()].control.lock().placement.silent.insert(1);
                 silent = Some(region);
             }
             Step::Send(count) => {
@@ -97,7 +97,8 @@ async fn play(scenario: Scenario) {
                     sent += 1;
                 }
                 if let Some(region) = &silent {
-                    servers[region.as_str()].until(|store| store.read("s", 0).len() == sent).await;
+                    let server = &servers[region.as_str()];
+                    server.until(|_| server.read(0).len() == sent).await;
                 }
             }
             Step::Lose(region) => {
@@ -136,7 +137,7 @@ async fn a_region_without_leaders_is_left_and_one_that_waits_for_others_is_not()
     assert_eq!((late.missing_regions(), values(&us), values(&eu)), (1, vec![0], vec![]));
 
     let publisher = publisher.in_regions(1, PATIENCE);
-    us.store.lock().placement.lead(|_| None);
+    us.control.lock().placement.lead(|_| None);
     let refused = send(&publisher, 1).await.await;
     assert!(matches!(refused, Err(PublishError::Stalled { stored: Stored::Unknown, .. })), "{refused:?}");
     send(&publisher, 2).await.await.unwrap();

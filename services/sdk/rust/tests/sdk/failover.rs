@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(20);
 /// Of a region of two nodes, of which the client is told one. By turns each leads a shard.
 async fn region(seed: u64) -> (Vec<FakeServer>, Client, Publisher) {
     let nodes = FakeServer::region(seed, PARTITIONS, 2);
-    nodes[0].store.lock().placement.lead(|shard| Some(1 + u32::from(shard) % 2));
+    nodes[0].control.lock().placement.lead(|shard| Some(1 + u32::from(shard) % 2));
     let client = client(&[nodes[0].endpoint()]);
     let publisher = client.publisher("s", small_batches()).await.unwrap();
     (nodes, client, publisher)
@@ -40,10 +40,9 @@ async fn acks(deliveries: Vec<Delivery>) -> Vec<Ack> {
 
 /// What is stored is `0..count`, each once, in each partition in order, and where the acknowledgements say.
 fn assert_stored(node: &FakeServer, acks: &[Ack]) {
-    let store = node.store.lock();
     for partition in 0..PARTITIONS {
-        let stored: Vec<(u64, u32)> = store
-            .read("s", partition)
+        let stored: Vec<(u64, u32)> = node
+            .read(partition)
             .into_iter()
             .map(|record| {
                 let value = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
@@ -63,10 +62,10 @@ async fn every_batch_goes_straight_to_its_leader() {
     let (nodes, _, publisher) = region(1).await;
     let acks = acks(send(&publisher, 0..2000).await).await;
     assert_stored(&nodes[0], &acks);
-    let store = nodes[0].store.lock();
-    assert_eq!(store.placement.passed_on, 0);
+    let control = nodes[0].control.lock();
+    assert_eq!(control.placement.passed_on, 0);
     // Its four partitions are in shards of both.
-    assert_eq!(store.placement.taken.len(), 2, "{:?}", store.placement.taken);
+    assert_eq!(control.placement.taken.len(), 2, "{:?}", control.placement.taken);
 }
 
 /// Behind a port mapping, or with addresses of a network that the client is not in.
@@ -77,17 +76,17 @@ async fn events_do_not_wait_for_an_address_that_leads_nowhere() {
     // Nobody answers there; or it is another node's.
     for address in [format!("http://{}", silent.local_addr().unwrap()), nodes[0].endpoint()] {
         {
-            let mut store = nodes[0].store.lock();
-            store.placement.endpoints.insert(2, address);
-            store.placement.lead(|_| Some(2));
-            store.placement.passed_on = 0;
+            let mut control = nodes[0].control.lock();
+            control.placement.endpoints.insert(2, address);
+            control.placement.lead(|_| Some(2));
+            control.placement.passed_on = 0;
         }
         let begun = Instant::now();
         let client = client(&[nodes[0].endpoint()]);
         let publisher = client.publisher("s", small_batches()).await.unwrap();
         acks(send(&publisher, 0..2000).await).await;
         assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
-        assert!(nodes[0].store.lock().placement.passed_on > 0);
+        assert!(nodes[0].control.lock().placement.passed_on > 0);
         assert_eq!(client.trouble(), None);
     }
 }
@@ -95,11 +94,11 @@ async fn events_do_not_wait_for_an_address_that_leads_nowhere() {
 #[tokio::test]
 async fn a_node_that_does_not_say_who_leads_is_published_to_all_the_same() {
     let nodes = FakeServer::region(2, PARTITIONS, 2);
-    nodes[0].store.lock().placement.is_old = true;
+    nodes[0].control.lock().placement.is_old = true;
     let publisher = client(&[nodes[0].endpoint()]).publisher("s", small_batches()).await.unwrap();
     let acks = acks(send(&publisher, 0..500).await).await;
     assert_stored(&nodes[0], &acks);
-    assert_eq!(nodes[0].store.lock().placement.taken.keys().copied().collect::<Vec<_>>(), [1]);
+    assert_eq!(nodes[0].control.lock().placement.taken.keys().copied().collect::<Vec<_>>(), [1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,21 +109,21 @@ async fn leaders_that_move_in_the_middle_cost_a_retry_and_nothing_else() {
         deliveries.extend(send(&publisher, round * 500..round * 500 + 300).await);
         // An election: nobody leads, and that is noticed.
         let refused = {
-            let mut store = nodes[0].store.lock();
-            store.placement.lead(|_| None);
-            store.placement.leaderless
+            let mut control = nodes[0].control.lock();
+            control.placement.lead(|_| None);
+            control.placement.leaderless
         };
         deliveries.extend(send(&publisher, round * 500 + 300..round * 500 + 500).await);
-        nodes[0].until(|store| store.placement.leaderless > refused).await;
-        nodes[0].store.lock().placement.lead(|shard| Some(1 + (u32::from(shard) + round) % 2));
+        nodes[0].until(|control| control.placement.leaderless > refused).await;
+        nodes[0].control.lock().placement.lead(|shard| Some(1 + (u32::from(shard) + round) % 2));
     }
     let acks = acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
     // It goes straight to the new leaders in the end.
-    let before = nodes[0].store.lock().placement.passed_on;
+    let before = nodes[0].control.lock().placement.passed_on;
     publisher.flush().await.unwrap();
     publisher.send(Event::new("4000").to_partition(Partition(0))).await.unwrap().await.unwrap();
-    let after = nodes[0].store.lock().placement.passed_on;
+    let after = nodes[0].control.lock().placement.passed_on;
     assert!(after <= before + 1, "{before} {after}");
 }
 
@@ -134,16 +133,16 @@ async fn batches_that_a_dying_node_stored_and_did_not_answer_are_there_once_and_
         let (mut nodes, _, publisher) = region(4).await;
         let first = send(&publisher, 0..400).await;
         publisher.flush().await.unwrap();
-        nodes[0].store.lock().placement.silent.insert(dies as u32 + 1);
+        nodes[0].control.lock().placement.silent.insert(dies as u32 + 1);
         let rest = send(&publisher, 400..2000).await;
-        nodes[0].until(|store| store.unanswered >= 3).await;
+        nodes[0].until(|control| control.unanswered >= 3).await;
         nodes[dies].kill();
         let lives = 2 - dies as u32;
-        nodes[0].store.lock().placement.lead(|_| Some(lives));
+        nodes[0].control.lock().placement.lead(|_| Some(lives));
         let acks = acks(first.into_iter().chain(rest).collect()).await;
         assert_stored(&nodes[0], &acks);
-        let store = nodes[0].store.lock();
-        assert!(store.duplicates >= 3, "{} were stored before", store.duplicates);
+        let control = nodes[0].control.lock();
+        assert!(control.duplicates >= 3, "{} were stored before", control.duplicates);
         assert!(acks.iter().any(|ack| ack.duplicate));
     }
 }
@@ -152,10 +151,10 @@ async fn batches_that_a_dying_node_stored_and_did_not_answer_are_there_once_and_
 async fn a_node_that_hangs_is_left_once_another_leads() {
     let (nodes, _, publisher) = region(5).await;
     let begun = Instant::now();
-    nodes[0].store.lock().placement.silent.insert(1);
+    nodes[0].control.lock().placement.silent.insert(1);
     let deliveries = send(&publisher, 0..1000).await;
-    nodes[0].until(|store| store.unanswered >= 3).await;
-    nodes[0].store.lock().placement.lead(|_| Some(2));
+    nodes[0].until(|control| control.unanswered >= 3).await;
+    nodes[0].control.lock().placement.lead(|_| Some(2));
     let acks = acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
     assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
@@ -176,7 +175,7 @@ async fn a_subscription_goes_on_at_another_node() {
             while count < published {
                 if round == 1 && count == published - 250 {
                     let lives = 2 - dies as u32;
-                    nodes[0].store.lock().placement.lead(|_| Some(lives));
+                    nodes[0].control.lock().placement.lead(|_| Some(lives));
                     nodes[dies].kill();
                 }
                 let Item::Event(event) = consumer.next().await.unwrap() else { continue };

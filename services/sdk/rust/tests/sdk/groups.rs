@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::groups::until_group;
 use crate::support::{FakeServer, client};
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec};
 use meridian_sdk::types::{Partition, Timestamp};
-use meridian_sdk::{
-    ApiError, GroupConsumer, GroupError, GroupEvent, GroupItem, GroupOptions, Reason, SdkError,
-};
+use meridian_sdk::{GroupConsumer, GroupError, GroupEvent, GroupItem, GroupOptions, Reason, SdkError};
 use parking_lot::Mutex;
 
 /// Events of a partition, in batches of three, from two origins in turns.
@@ -23,16 +20,16 @@ fn fill(server: &FakeServer, partition: u32, batches: u16) {
             let event = meridian_batch::Event { value, timestamp: Timestamp(1), ..Default::default() };
             builder.push(&event).unwrap();
         }
-        server.store.lock().mirror("s", 1 + batch % 2, partition, &builder.build().unwrap());
+        server.mirror(1 + batch % 2, partition, builder.build().unwrap());
     }
-    server.appended();
+    server.notify();
 }
 
 /// A stream with so many events in each of three partitions, and a group that gives its member these.
-fn region(batches: u16, assigned: &[(u32, u64)]) -> FakeServer {
+fn region(batches: u16, assigned: &[u32]) -> FakeServer {
     let server = FakeServer::start(1, 3);
     (0..3).for_each(|partition| fill(&server, partition, batches));
-    server.store.lock().group.assign(assigned);
+    server.assign(assigned);
     server
 }
 
@@ -58,7 +55,7 @@ async fn read(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usiz
 
 #[tokio::test]
 async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
-    let server = region(4, &[(0, 1), (2, 1)]);
+    let server = region(4, &[0, 2]);
     let options = GroupOptions::default().commit_every(Duration::from_secs(3600));
     let mut consumer = join(&server, options.clone()).await;
     assert_eq!(read(&mut consumer, 24).await, BTreeMap::from([(0, 12), (2, 12)]));
@@ -70,12 +67,9 @@ async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
     let (end, consumer) = waits.await.unwrap();
     assert_eq!(end, Ok(None));
     consumer.close().await.unwrap();
-    {
-        let store = server.store.lock();
-        let last = store.group.beats.last().unwrap();
-        assert!(last.leaves, "{last:?}");
-        assert_eq!((store.group.handled(0), store.group.handled(1), store.group.handled(2)), (12, 0, 12));
-    }
+    let last = server.last_heartbeat();
+    assert!(last.leaves, "{last:?}");
+    assert_eq!([0, 1, 2].map(|partition| server.committed("billing", partition)), [12, 0, 12]);
     fill(&server, 2, 1);
     let mut next = join(&server, options).await;
     assert_eq!(read(&mut next, 3).await, BTreeMap::from([(2, 3)]), "from where the first one was");
@@ -83,22 +77,22 @@ async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
 
 #[tokio::test]
 async fn who_gives_up_joining_leaves() {
-    let server = region(1, &[(0, 1)]);
-    server.store.lock().group.is_mute = true;
+    let server = region(1, &[0]);
+    server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
     let client = client(&[server.endpoint()]);
     tokio::select! {
         _ = client.group_consumer("s", "billing", GroupOptions::default()) => panic!("nobody has answered"),
-        () = until_group(&server.store, |group| !group.beats.is_empty()) => {}
+        () = server.bus.until(|hooks| !hooks.heartbeats.is_empty()) => {}
     }
-    until_group(&server.store, |group| group.beats.last().unwrap().leaves).await;
-    let store = server.store.lock();
-    let [joins, .., leaves] = &store.group.beats[..] else { panic!("{:?}", store.group.beats) };
+    server.bus.until(|hooks| hooks.heartbeats.last().unwrap().leaves).await;
+    let heartbeats = server.bus.hooks(|hooks| hooks.heartbeats.clone());
+    let [joins, .., leaves] = &heartbeats[..] else { panic!("{heartbeats:?}") };
     assert_eq!((joins.leaves, &joins.member), (false, &leaves.member));
 }
 
 #[tokio::test]
 async fn new_partitions_join_those_that_are_read() {
-    let server = region(4, &[(0, 1)]);
+    let server = region(4, &[0]);
     let assigned = Arc::new(Mutex::new(Vec::new()));
     let options = GroupOptions::default().on_assigned({
         let assigned = Arc::clone(&assigned);
@@ -107,35 +101,35 @@ async fn new_partitions_join_those_that_are_read() {
     let mut consumer = join(&server, options).await;
     // In the middle of a batch.
     assert_eq!(read(&mut consumer, 5).await, BTreeMap::from([(0, 5)]));
-    server.store.lock().group.assign(&[(0, 1), (1, 1)]);
+    server.assign(&[0, 1]);
     assert_eq!(read(&mut consumer, 19).await, BTreeMap::from([(0, 7), (1, 12)]));
     assert_eq!(*assigned.lock(), [Partition(0), Partition(1)]);
 }
 
 #[tokio::test]
 async fn a_partition_goes_once_its_events_are_handled_and_committed() {
-    let server = region(4, &[(1, 1)]);
+    let server = region(4, &[1]);
     let options = GroupOptions::default().commit_every(Duration::from_secs(3600));
     let mut consumer = join(&server, options).await;
     read(&mut consumer, 5).await;
-    server.store.lock().group.take_back(1);
+    server.revoke(1);
     // The member has heard it, and holds on while the fifth event is handled.
-    let generation = |group: &crate::support::groups::Group| group.beats.last().unwrap().generation;
-    until_group(&server.store, |group| generation(group) == 2).await;
-    assert_eq!(server.store.lock().group.beats.last().unwrap().holds.len(), 1);
+    let generation = server.group("billing").generation;
+    server.bus.until(|hooks| hooks.heartbeats.last().unwrap().generation == generation).await;
+    assert_eq!(server.last_heartbeat().holds.len(), 1);
     let item = consumer.next_item().await;
     assert_eq!(item, Ok(Some(GroupItem::Revoking(vec![Partition(1)]))));
     let stopper = consumer.stopper();
     let waits = tokio::spawn(async move { consumer.next().await });
-    until_group(&server.store, |group| group.assigned.is_empty()).await;
-    assert_eq!(server.store.lock().group.handled(1), 5);
+    server.bus.until(|hooks| hooks.assignment.is_empty()).await;
+    assert_eq!(server.committed("billing", 1), 5);
     stopper.stop();
     assert_eq!(waits.await.unwrap(), Ok(None));
 }
 
 #[tokio::test]
 async fn what_is_lost_is_not_committed() {
-    let server = region(4, &[(0, 1), (1, 1)]);
+    let server = region(4, &[0, 1]);
     let lost = Arc::new(Mutex::new(Vec::new()));
     let options = GroupOptions::default().manual_commit().on_lost({
         let lost = Arc::clone(&lost);
@@ -148,14 +142,14 @@ async fn what_is_lost_is_not_committed() {
         last.insert(event.lane.partition.0, event);
     }
     consumer.commit_event(&last[&0]).await.unwrap();
-    let committed = server.store.lock().group.handled(0);
+    let committed = server.committed("billing", 0);
     assert_eq!(committed, last[&0].offset.0 + 1, "of one origin");
     // Others have it before this member hears of it.
-    server.store.lock().group.assign(&[(0, 1)]);
+    server.assign(&[0]);
     let partitions = vec![Partition(1)];
     assert_eq!(consumer.commit_event(&last[&1]).await, Err(GroupError::Lost { partitions }));
     consumer.commit().await.unwrap();
-    let handled = |partition| server.store.lock().group.handled(partition);
+    let handled = |partition| server.committed("billing", partition);
     assert_eq!([0, 1].map(handled), [12, 0]);
     fill(&server, 0, 1);
     assert_eq!(read(&mut consumer, 3).await, BTreeMap::from([(0, 3)]));
@@ -164,7 +158,7 @@ async fn what_is_lost_is_not_committed() {
 
 #[tokio::test]
 async fn a_group_that_is_silent_for_too_long_has_given_the_partitions_to_others() {
-    let server = region(1, &[(0, 1)]);
+    let server = region(1, &[0]);
     let lost = Arc::new(tokio::sync::Notify::new());
     let options = GroupOptions::default().session_timeout(Duration::from_secs(3)).manual_commit().on_lost({
         let lost = Arc::clone(&lost);
@@ -172,23 +166,20 @@ async fn a_group_that_is_silent_for_too_long_has_given_the_partitions_to_others(
     });
     let mut consumer = join(&server, options).await;
     read(&mut consumer, 3).await;
-    server.store.lock().group.is_mute = true;
+    server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
     let waits = tokio::spawn(async move { consumer.next().await });
     lost.notified().await;
-    {
-        let group = &mut server.store.lock().group;
-        group.is_mute = false;
-        group.change();
-    }
+    server.assign(&[0]);
+    server.bus.hooks(|hooks| hooks.mutes_heartbeats = false);
     let event = waits.await.unwrap().unwrap().unwrap();
     assert_eq!(text(&event), "0/0/0", "nothing was committed");
-    let store = server.store.lock();
-    assert!(store.group.beats.iter().skip(1).any(|beat| beat.wait_ms == 0 && beat.holds.is_empty()));
+    let heartbeats = server.bus.hooks(|hooks| hooks.heartbeats.clone());
+    assert!(heartbeats.iter().skip(1).any(|beat| beat.wait_ms == 0 && beat.holds.is_empty()));
 }
 
 #[tokio::test]
 async fn refusals_say_what_is_wrong() {
-    let server = region(1, &[(0, 1)]);
+    let server = region(1, &[0]);
     let client = client(&[server.endpoint()]);
     let nowhere = client.group_consumer("nowhere", "billing", GroupOptions::default()).await;
     let error = nowhere.err().unwrap();
@@ -197,9 +188,9 @@ async fn refusals_say_what_is_wrong() {
         "{error}"
     );
     let options = GroupOptions::default().instance("pod-0");
-    let mut consumer = client.group_consumer("s", "billing", options).await.unwrap();
+    let mut consumer = client.group_consumer("s", "billing", options.clone()).await.unwrap();
     read(&mut consumer, 3).await;
-    server.store.lock().group.refuse(ApiError::new(Reason::GroupMemberFenced, "pod-0 was started anew"));
+    let _successor = client.group_consumer("s", "billing", options).await.unwrap();
     for _ in 0..2 {
         let fenced = consumer.next().await;
         assert!(matches!(fenced, Err(GroupError::Fenced(_))), "{fenced:?}");

@@ -17,7 +17,7 @@ async fn server() -> (FakeServer, Publisher) {
 /// The traces of all stored events.
 async fn stored(server: &FakeServer, publisher: &Publisher) -> Vec<Option<Trace>> {
     publisher.flush().await.unwrap();
-    server.store.lock().read("s", 0).into_iter().map(|record| Trace::of(&record.event.headers)).collect()
+    server.read(0).into_iter().map(|record| Trace::of(&record.event.headers)).collect()
 }
 
 #[tokio::test]

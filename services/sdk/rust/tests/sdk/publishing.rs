@@ -34,7 +34,7 @@ async fn publish(publisher: &Publisher, count: u32) -> Vec<meridian_sdk::Ack> {
 fn assert_stored(server: &FakeServer, acks: &[meridian_sdk::Ack]) {
     let mut stored: HashMap<(u32, u64), meridian_batch::Event> = HashMap::new();
     for partition in 0..PARTITIONS {
-        for record in server.store.lock().read("s", partition) {
+        for record in server.read(partition) {
             stored.insert((partition, record.offset.0), record.event);
         }
     }
@@ -80,7 +80,7 @@ async fn connections_cut_anywhere_lose_nothing_and_double_nothing() {
         let acks = publish(&publisher, 4000).await;
         assert_stored(&server, &acks);
         cuts += proxy.cuts();
-        duplicates += server.store.lock().duplicates;
+        duplicates += server.control.lock().duplicates;
     }
     // Or this would show nothing.
     assert!(cuts > 30, "{cuts} cuts");
@@ -103,7 +103,7 @@ async fn a_publisher_follows_its_stream_when_that_grows() {
     for (event, ack) in events(100).zip(&after) {
         assert_eq!(ack.lane.partition, partition_for_key(&event.key.unwrap(), PARTITIONS));
     }
-    let stored = (0..PARTITIONS).map(|partition| server.store.lock().read("s", partition).len());
+    let stored = (0..PARTITIONS).map(|partition| server.read(partition).len());
     assert_eq!((stored.sum::<usize>(), publisher.partitions()), (200, PARTITIONS));
     // Nothing was sent since that would have told it.
     grow(9).await;
@@ -159,15 +159,14 @@ async fn what_cannot_be_stored_says_so_and_what_follows_can() {
     let server = FakeServer::start(6, 1);
     let publisher = client(&[server.endpoint()]).publisher("s", small_batches()).await.unwrap();
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
-    server.store.lock().forget_producers();
+    server.bus.expire_producers();
     let expired = publisher.send(Event::new("2")).await.unwrap().await;
     assert!(matches!(expired, Err(PublishError::ProducerExpired { stored: Stored::No, .. })), "{expired:?}");
     assert_eq!(publisher.flush().await, expired.map(|_| ()));
     // It is not there, and the caller knows: it may be sent again, under a new session.
     publisher.send(Event::new("2")).await.unwrap().await.unwrap();
     publisher.flush().await.unwrap();
-    let values: Vec<_> =
-        server.store.lock().read("s", 0).into_iter().map(|record| record.event.value.unwrap()).collect();
+    let values: Vec<_> = server.read(0).into_iter().map(|record| record.event.value.unwrap()).collect();
     assert_eq!(values, ["1", "2"]);
     let missing = publisher.send(Event::new("3").to_partition(Partition(1))).await;
     assert!(matches!(missing, Err(PublishError::NoSuchPartition { .. })));

@@ -1,12 +1,11 @@
-//! A worker of a queue over real sockets to a fake region, whose queue the tests script.
+//! A worker of a queue over real sockets to a fake region, which logs what the worker reports.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::queues::until_queue;
 use crate::support::{FakeServer, client};
 use meridian_sdk::{
-    ApiError, ConsumedEvent, Job, JobError, QueueWorker, Reason, SdkError, WorkerOptions, v1,
+    ApiError, ConsumedEvent, Job, JobError, QueueWorker, Reason, SdkError, StartFrom, WorkerOptions, v1,
 };
 use tokio::sync::{Notify, Semaphore};
 use v1::settlement::Outcome;
@@ -16,7 +15,7 @@ const LEASE: Duration = Duration::from_secs(30);
 /// A queue with these events.
 fn region(events: &[&str]) -> FakeServer {
     let server = FakeServer::start(1, 1);
-    events.iter().for_each(|event| server.store.lock().queue.give(event, LEASE));
+    server.fill_queue("thumbnails", LEASE, events);
     server
 }
 
@@ -46,17 +45,15 @@ async fn the_queue_hears_what_became_of_each_event() {
         Ok(())
     });
     let watch = async {
-        until_queue(&server.store, |queue| queue.settled.len() == 6).await;
+        server.bus.until(|hooks| hooks.settlements.len() == 6).await;
         stopper.stop();
     };
     let (end, ()) = tokio::join!(run, watch);
     assert_eq!(end, Ok(()));
-    let store = server.store.lock();
     let back = |delay_ms, reason: &str| {
         Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.into(), untried: false })
     };
-    let said =
-        ["good", "7", "seven", "never", "later", "broken"].map(|event| store.queue.outcome(event).cloned());
+    let said = ["good", "7", "seven", "never", "later", "broken"].map(|event| server.outcome(event));
     let expected = [
         Outcome::Done(true),
         Outcome::Done(true),
@@ -66,7 +63,8 @@ async fn the_queue_hears_what_became_of_each_event() {
         back(None, "the handler panicked: a bug"),
     ];
     assert_eq!(said, expected.map(Some));
-    assert!(store.queue.received.iter().all(|request| (1..=3).contains(&request.max_events)));
+    let receives = server.bus.hooks(|hooks| hooks.receives.clone());
+    assert!(receives.iter().all(|request| (1..=3).contains(&request.max_events)));
 }
 
 #[tokio::test]
@@ -88,16 +86,15 @@ async fn a_stop_finishes_what_was_begun_and_gives_back_the_rest() {
     let watch = async {
         begun.notified().await;
         worker.stopper().stop();
-        until_queue(&server.store, |queue| queue.settled.len() == 2).await;
+        server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         may_end.add_permits(1);
     };
     let (end, ()) = tokio::join!(run, watch);
     assert_eq!(end, Ok(()));
-    let store = server.store.lock();
-    assert_eq!(store.queue.outcome("a"), Some(&Outcome::Done(true)));
+    assert_eq!(server.outcome("a"), Some(Outcome::Done(true)));
     for event in ["b", "c"] {
-        let outcome = store.queue.outcome(event);
-        assert!(matches!(outcome, Some(Outcome::GiveBack(back)) if back.untried), "{event}: {outcome:?}");
+        let outcome = server.outcome(event);
+        assert!(matches!(&outcome, Some(Outcome::GiveBack(back)) if back.untried), "{event}: {outcome:?}");
     }
 }
 
@@ -112,8 +109,8 @@ impl Drop for Dropped {
 
 #[tokio::test]
 async fn a_function_whose_event_is_anothers_is_dropped() {
-    let server = region(&[]);
-    server.store.lock().queue.give("a", Duration::from_secs(1));
+    let server = FakeServer::start(1, 1);
+    server.fill_queue("thumbnails", Duration::from_secs(1), ["a"]);
     let worker = worker(&server, WorkerOptions::default());
     let dropped = Arc::new(Notify::new());
     let run = worker.run({
@@ -128,26 +125,25 @@ async fn a_function_whose_event_is_anothers_is_dropped() {
     });
     let watch = async {
         // It is extended first.
-        until_queue(&server.store, |queue| queue.settled.len() == 2).await;
-        server.store.lock().queue.lost.insert("a".to_owned());
+        server.bus.until(|hooks| hooks.settlements.len() == 2).await;
+        server.bus.hooks(|hooks| hooks.loses_leases = true);
         dropped.notified().await;
         worker.stopper().stop();
     };
     let (end, ()) = tokio::join!(run, watch);
     assert_eq!(end, Ok(()));
-    let store = server.store.lock();
-    let is_extension = |(_, outcome): &(String, Outcome)| *outcome == Outcome::ExtendMs(1000);
-    assert!(store.queue.settled.iter().all(is_extension), "{:?}", store.queue.settled);
+    let outcomes = server.outcomes();
+    assert!(outcomes.iter().all(|outcome| *outcome == Outcome::ExtendMs(1000)), "{outcomes:?}");
 }
 
 #[tokio::test]
 async fn a_refusal_ends_the_worker_and_says_what_is_wrong() {
-    let server = region(&[]);
-    let refusal = ApiError::new(Reason::InvalidArgument, "thumbnails is a group, and no queue");
-    server.store.lock().queue.refuses = Some(refusal.clone());
+    let server = FakeServer::start(1, 1);
+    let client = client(&[server.endpoint()]);
+    client.admin().create_group("s", "thumbnails", StartFrom::Start, None).await.unwrap();
+    let refusal = ApiError::new(Reason::InvalidArgument, "thumbnails is a consumer group, not a work queue");
     let end = worker(&server, WorkerOptions::default()).run(|_| async { Ok(()) }).await;
     assert_eq!(end, Err(SdkError::Refused(refusal)));
-    let client = client(&[server.endpoint()]);
     let nowhere = client.queue_worker("nowhere", "thumbnails", WorkerOptions::default());
     let end = nowhere.run(|_| async { Ok(()) }).await;
     assert!(

@@ -216,7 +216,7 @@ async fn an_api_key_is_replaced_under_a_publisher_that_runs() {
     let path = folder.path().join("key");
     let [old, new] = [1, 2].map(|id| ApiKey::new(meridian_access::KeyId(id), [7; 32]));
     let ask_for = |region: &FakeServer, key: &ApiKey| {
-        region.store.lock().asks_for = Some(format!("Bearer {}", key.reveal()));
+        region.control.lock().authorization = Some(format!("Bearer {}", key.reveal()));
     };
     write(&path, &old);
     ask_for(&region, &old);

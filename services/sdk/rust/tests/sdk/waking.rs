@@ -17,7 +17,7 @@ async fn an_event_after_its_session_was_forgotten_gets_another() {
     let options = PublisherOptions { progress_timeout: Duration::from_secs(1), ..small_batches() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
-    server.store.lock().forget_producers();
+    server.bus.expire_producers();
     let expired = publisher.send(Event::new("2")).await.unwrap().await;
     assert!(matches!(expired, Err(PublishError::ProducerExpired { .. })), "{expired:?}");
     publisher.flush().await.unwrap_err();
@@ -64,7 +64,7 @@ async fn silence_is_noticed_after_a_new_session() {
         let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batches() };
         let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
         publisher.send(Event::new("1")).await.unwrap().await.unwrap();
-        server.store.lock().forget_producers();
+        server.bus.expire_producers();
         publisher.send(Event::new("2")).await.unwrap().await.unwrap_err();
         server.faults(Faults { mute: true, ..Faults::default() });
         let delivery = publisher.send(Event::new("2")).await.unwrap();

@@ -1,22 +1,21 @@
-//! A region made of memory, for tests of clients: one node that keeps streams, sequences and lanes as the protocol says,
-//! and misbehaves on request; and a wire that breaks.
+//! A harness around the client's fake bus: TCP nodes that inject faults, and a proxy that cuts connections.
 
 // The tests of the client and those of the CLI each use only a part of this module.
 #![allow(dead_code, missing_docs, unused_imports)]
 
-pub mod groups;
-pub mod proxy;
-pub mod queues;
-pub mod server;
-pub mod store;
+mod cluster;
+mod control;
+mod events;
+mod proxy;
+mod server;
 
 use std::time::Duration;
 
 use meridian_sdk::{Client, ClientOptions, PublisherOptions};
 
+pub use control::Faults;
 pub use proxy::CutProxy;
 pub use server::FakeServer;
-pub use store::{Faults, Store};
 
 /// A client that does not wait long.
 pub fn client(endpoints: &[String]) -> Client {

@@ -1,0 +1,223 @@
+//! Wraps the `EventService` of the fake bus with faults, shard leadership and multi-region durability.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use meridian_types::{Lane, Partition, ShardNo, StreamId, shard_of};
+use meridian_wire::v1::event_service_server::EventService;
+use meridian_wire::v1::publish_batches_response::Result as Outcome;
+use meridian_wire::v1::stream_service_server::StreamService as _;
+use meridian_wire::v1::subscribe_response::Response as Message;
+use meridian_wire::{ApiError, Reason, v1};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::control::{Node, REGION, ResponseStream, SHARDS, stream_name};
+
+/// The longest time for which a response is held back.
+const MAX_REORDER_DELAY: Duration = Duration::from_millis(5);
+/// The time to wait for other regions if the request has no deadline.
+const DEFAULT_DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of batches that a subscription receives before it finds damage.
+const BATCHES_BEFORE_DAMAGE: u32 = 5;
+
+fn overloaded(retry_after: Duration) -> ApiError {
+    ApiError::new(Reason::Overloaded, "the node is overloaded").retry_after(retry_after)
+}
+
+impl Node {
+    /// Returns the id and the settings of a stream, or `None` if it does not exist.
+    async fn stream(&self, stream: Option<v1::StreamRef>) -> Option<(StreamId, v1::StreamSettings)> {
+        let request = Request::new(v1::GetStreamRequest { stream });
+        let row = self.bus.service().get_stream(request).await.ok()?.into_inner().stream?;
+        Some((StreamId(row.id), row.settings?))
+    }
+
+    /// Counts a batch, and rejects it unless its shard has a running leader.
+    fn route(&self, stream: StreamId, partition: Partition) -> Result<(), ApiError> {
+        let placement = &mut self.control.lock().placement;
+        *placement.taken.entry(self.id).or_default() += 1;
+        let ShardNo(shard) = shard_of(stream, partition, SHARDS);
+        let Some(&(_, leader)) = placement.leaders.get(&shard) else { return Ok(()) };
+        match leader {
+            Some(leader) if leader == self.id => {}
+            Some(leader) if !placement.down.contains(&leader) => placement.passed_on += 1,
+            _ => {
+                placement.leaderless += 1;
+                let error = ApiError::new(Reason::NotLeader, "an election is under way");
+                return Err(error.retry_after(Duration::from_millis(5)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores a batch, and waits for the regions that the request or its stream requires.
+    async fn append(&self, mut request: v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
+        let (stream, settings) =
+            self.stream(request.stream.clone()).await.unwrap_or((StreamId(0), Default::default()));
+        self.route(stream, Partition(request.partition))?;
+        // The bus has one region, and would reject a request for more.
+        let regions = request.durability.take().map_or(0, |durability| durability.regions);
+        let mut published = self.bus.publish(&request)?;
+        self.control.lock().duplicates += u64::from(published.duplicate);
+        if let Some(first) = &mut published.first {
+            self.await_regions(first, regions.max(settings.min_regions), request.deadline_ms).await;
+        }
+        Ok(published)
+    }
+
+    /// Waits until `count` regions have the stored events or the deadline passes, and lists the regions in `position`.
+    async fn await_regions(&self, position: &mut v1::Position, count: u32, deadline_ms: u64) {
+        let mut changes = self.changed.subscribe();
+        let regions = || [&[REGION.to_owned()][..], &self.control.lock().mirrored_to].concat();
+        let reached = async { while regions().len() < count as usize && changes.changed().await.is_ok() {} };
+        let timeout =
+            if deadline_ms == 0 { DEFAULT_DURABILITY_TIMEOUT } else { Duration::from_millis(deadline_ms) };
+        let _ = tokio::time::timeout(timeout, reached).await;
+        position.regions = regions();
+        position.missing_regions = count.saturating_sub(position.regions.len() as u32);
+    }
+
+    /// Serves one `PublishBatches` call. Batches that have arrived are stored even if the connection is gone.
+    async fn serve_batches(
+        self,
+        mut requests: Streaming<v1::PublishBatchesRequest>,
+        responses: mpsc::Sender<Result<v1::PublishBatchesResponse, Status>>,
+    ) {
+        let mut rng = StdRng::seed_from_u64(self.seed);
+        let mut delayed: Vec<v1::PublishBatchesResponse> = Vec::new();
+        loop {
+            // Delayed responses must be sent even if no further request arrives.
+            let timeout = if delayed.is_empty() { Duration::MAX } else { MAX_REORDER_DELAY };
+            match tokio::time::timeout(timeout, requests.next()).await {
+                Ok(Some(Ok(request))) => {
+                    let (request_id, stream) = (request.request_id, request.stream.clone());
+                    let faults = self.control.lock().faults.clone();
+                    if let Some(retry_after) = faults.refuse_first.filter(|_| request.partition == 0) {
+                        let result = Some(Outcome::Error(overloaded(retry_after).into()));
+                        let response = v1::PublishBatchesResponse { request_id, result, partitions: 0 };
+                        let _ = responses.send(Ok(response)).await;
+                        continue;
+                    }
+                    if faults.mute {
+                        self.control.lock().unanswered += 1;
+                        continue;
+                    }
+                    let result = if rng.random_bool(faults.overloaded) {
+                        Err(overloaded(Duration::from_millis(2)))
+                    } else {
+                        self.append(request).await
+                    };
+                    let is_silent = self.control.lock().placement.silent.contains(&self.id);
+                    self.control.lock().unanswered += u64::from(is_silent);
+                    self.changed.send_replace(());
+                    if is_silent {
+                        continue;
+                    }
+                    tokio::time::sleep(faults.delay).await;
+                    let partitions = self.stream(stream).await.map_or(0, |(_, settings)| settings.partitions);
+                    let result =
+                        Some(result.map_or_else(|error| Outcome::Error(error.into()), Outcome::Published));
+                    delayed.push(v1::PublishBatchesResponse { request_id, result, partitions });
+                    if rng.random_bool(faults.late) && delayed.len() < 4 {
+                        continue;
+                    }
+                }
+                Ok(_) => break,
+                Err(_) => {}
+            }
+            while let Some(response) = delayed.pop() {
+                let _ = responses.send(Ok(response)).await;
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl EventService for Node {
+    type PublishBatchesStream = ResponseStream<v1::PublishBatchesResponse>;
+    type SubscribeStream = ResponseStream<v1::SubscribeResponse>;
+    type ReadStream = ResponseStream<v1::SubscribeResponse>;
+
+    async fn read(&self, _: Request<v1::SubscribeStart>) -> Result<Response<Self::ReadStream>, Status> {
+        Err(Status::unimplemented("the SDK subscribes"))
+    }
+
+    async fn publish(
+        &self,
+        request: Request<v1::PublishRequest>,
+    ) -> Result<Response<v1::PublishResponse>, Status> {
+        self.bus.service().publish(request).await
+    }
+
+    async fn init_producer(
+        &self,
+        request: Request<v1::InitProducerRequest>,
+    ) -> Result<Response<v1::InitProducerResponse>, Status> {
+        self.bus.service().init_producer(request).await
+    }
+
+    async fn latest(
+        &self,
+        request: Request<v1::LatestRequest>,
+    ) -> Result<Response<v1::LatestResponse>, Status> {
+        self.bus.service().latest(request).await
+    }
+
+    async fn await_durable(
+        &self,
+        request: Request<v1::AwaitDurableRequest>,
+    ) -> Result<Response<v1::AwaitDurableResponse>, Status> {
+        let v1::AwaitDurableRequest { stream, position, regions, deadline_ms } = request.into_inner();
+        let mut position = position.unwrap_or_default();
+        let (_, lanes) = self.bus.snapshot(stream_name(stream.as_ref()))?;
+        let lane = position.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
+        let last = lane.and_then(|lane| lanes.get(&(lane.partition, lane.origin))?.last());
+        if last.is_none_or(|batch| batch.base_offset + u64::from(batch.events) <= position.offset) {
+            return Err(ApiError::new(Reason::InvalidArgument, "there is no such event").into());
+        }
+        self.control.lock().awaited.push((regions, deadline_ms));
+        self.changed.send_replace(());
+        self.await_regions(&mut position, regions, deadline_ms).await;
+        Ok(Response::new(v1::AwaitDurableResponse { position: Some(position) }))
+    }
+
+    async fn publish_batches(
+        &self,
+        request: Request<Streaming<v1::PublishBatchesRequest>>,
+    ) -> Result<Response<Self::PublishBatchesStream>, Status> {
+        let (responses, receiver) = mpsc::channel(64);
+        tokio::spawn(self.clone().serve_batches(request.into_inner(), responses));
+        Ok(Response::new(ReceiverStream::new(receiver).boxed()))
+    }
+
+    async fn subscribe(
+        &self,
+        request: Request<Streaming<v1::SubscribeRequest>>,
+    ) -> Result<Response<Self::SubscribeStream>, Status> {
+        let responses = self.bus.service().subscribe(request).await?.into_inner();
+        self.control.lock().subscriptions += 1;
+        let (control, mut batches) = (self.control.clone(), 0);
+        let responses = responses.flat_map(move |mut response| {
+            let faults = &mut control.lock().faults;
+            let mut damage = None;
+            match response.as_mut().ok().and_then(|response| response.response.as_mut()) {
+                Some(Message::Mark(mark)) => mark.caught_up &= !faults.alone,
+                Some(Message::Batch(_)) => {
+                    batches += 1;
+                    if batches == BATCHES_BEFORE_DAMAGE && faults.damaged > 0 {
+                        faults.damaged -= 1;
+                        let error = ApiError::new(Reason::Damaged, "the next batch is damaged");
+                        damage = Some(Err(Status::from(error)));
+                    }
+                }
+                _ => {}
+            }
+            futures::stream::iter(std::iter::once(response).chain(damage))
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+}

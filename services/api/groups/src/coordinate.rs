@@ -33,6 +33,7 @@ use super::ask::DELETED_TERM;
 use super::find::until_applied;
 use super::queue::desk::Desk;
 use super::refusals::{RETRY_AFTER, invalid, is_no_queue, is_queue, not_found, not_kept, not_leader};
+use crate::kafka_membership::exchange;
 use crate::manager::GroupManager;
 use crate::queue::load::restore_queue;
 use crate::runtime::coordinator::{Cell, Coordinator, Standing, State, Work};
@@ -101,6 +102,9 @@ impl GroupManager {
                 .await
                 .map(Answer::Transaction);
         }
+        if let Some(Ask::KafkaMembership(request)) = &request.ask {
+            return Box::pin(exchange(self, &coordinator, &id, request)).await.map(Answer::KafkaMembership);
+        }
         if matches!(&request.ask, Some(Ask::Heartbeat(sign)) if sign.generation == 0 && !sign.leaves) {
             coordinator.memory.check_for_groups()?;
         }
@@ -156,8 +160,8 @@ impl GroupManager {
             Ask::CommitOfTransaction(commit) => {
                 asked.commit_of_transaction(&commit).await.map(Answer::Commit)
             }
-            Ask::Transaction(_) => {
-                Err(invalid("invalid request: a transaction request must not specify a group"))
+            Ask::Transaction(_) | Ask::KafkaMembership(_) => {
+                Err(invalid("invalid request: this operation must not specify a stream"))
             }
             Ask::Create(create) => asked.create(&create).await.map(Answer::Group),
             Ask::Update(update) => Box::pin(asked.update(&update)).await.map(Answer::Updated),

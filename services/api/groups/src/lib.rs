@@ -9,6 +9,7 @@ pub mod export;
 pub mod find;
 pub mod forget;
 pub mod group_service;
+mod kafka_membership;
 pub mod lag;
 pub mod manager;
 pub mod protection;

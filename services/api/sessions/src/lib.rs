@@ -6,6 +6,7 @@
 pub mod arrivals;
 mod gaps;
 pub mod guest;
+mod kafka_membership;
 mod lane_index;
 pub mod publish;
 pub mod quotas;

@@ -1,11 +1,16 @@
-//! Kafka group ids that several teams use, and refusals to use one.
+//! Kafka consumer groups: IDs that several teams use, rejected joins, and coordinator restarts.
 
 use bytes::{BufMut as _, BytesMut};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerProtocolSubscription, DescribeGroupsRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
-    JoinGroupResponse, SaslAuthenticateRequest, SaslHandshakeRequest,
+    ConsumerGroupHeartbeatRequest, ConsumerProtocolSubscription, DescribeGroupsRequest, GroupId,
+    HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, OffsetCommitRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage};
@@ -13,7 +18,7 @@ use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 
 use crate::access::{one, owner, owners_key, service};
-use crate::kafka_client::{KafkaClient, with_kafka};
+use crate::kafka_client::{KafkaClient, topic, with_kafka};
 use crate::support::*;
 
 fn app() -> GroupId {
@@ -130,4 +135,110 @@ async fn a_refused_join_is_in_the_audit_log() {
     let record = tokio::time::timeout(WITHIN, refusal).await.expect("a refusal is recorded");
     assert_eq!(record.principal.as_deref(), Some("service:mails"));
     assert_eq!(record.on.as_deref(), Some("default/orders@app"));
+}
+
+/// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.
+async fn retry(mut request: impl AsyncFnMut() -> i16) -> i16 {
+    let mut code = 0;
+    until("the node coordinates the group", async || {
+        code = request().await;
+        code != ResponseError::NotCoordinator.code()
+    })
+    .await;
+    code
+}
+
+async fn restart(node: &mut TestNode) {
+    node.tell_to_stop();
+    node.stopped().await;
+    node.again().await;
+}
+
+/// Sends the leader's SyncGroup with `assignment` for itself, and returns the assignment in the response.
+async fn sync(client: &mut KafkaClient, joined: &JoinGroupResponse, assignment: &'static str) -> Vec<u8> {
+    let own = SyncGroupRequestAssignment::default()
+        .with_member_id(joined.member_id.clone())
+        .with_assignment(assignment.into());
+    let request = SyncGroupRequest::default()
+        .with_group_id(app())
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone())
+        .with_assignments(vec![own]);
+    let response = client.call(2, request).await;
+    assert_eq!(response.error_code, 0);
+    response.assignment.to_vec()
+}
+
+async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrBytes, generation: i32) -> i16 {
+    let partitions = vec![OffsetCommitRequestPartition::default()];
+    let offsets = OffsetCommitRequestTopic::default().with_name(topic(stream)).with_partitions(partitions);
+    let request = OffsetCommitRequest::default()
+        .with_group_id(app())
+        .with_generation_id_or_member_epoch(generation)
+        .with_member_id(member.clone())
+        .with_topics(vec![offsets]);
+    retry(async || client.call(9, request.clone()).await.topics[0].partitions[0].error_code).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn classic_members_survive_a_coordinator_restart() {
+    let mut node = start().await;
+    let mut members = Vec::new();
+    for stream in ["orders", "logs"] {
+        let resource = format!("default/{stream}");
+        let key = service(&owner(&node), stream, &[("consumer", resource.as_str())]).await;
+        let mut client = connect(&node, &key).await;
+        let joined = join(&mut client, stream).await;
+        sync(&mut client, &joined, stream).await;
+        members.push((stream, key, joined));
+    }
+
+    restart(&mut node).await;
+    for (stream, key, joined) in members {
+        let mut client = connect(&node, &key).await;
+        assert_eq!(commit(&mut client, stream, &joined.member_id, joined.generation_id).await, 0);
+        assert_eq!(heartbeat(&mut client, &joined).await, 0, "there is no rebalance");
+        assert_eq!(sync(&mut client, &joined, "ignored").await, stream.as_bytes());
+        assert_eq!(visible_members(&mut client).await, 1, "the teams still have separate groups");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_left_is_not_restored() {
+    let mut node = start().await;
+    let mut client = connect(&node, &owners_key(&node)).await;
+    let joined = join(&mut client, "orders").await;
+    let leave = LeaveGroupRequest::default().with_group_id(app()).with_member_id(joined.member_id.clone());
+    assert_eq!(client.call(2, leave).await.error_code, 0);
+    drop(client);
+
+    restart(&mut node).await;
+    let mut client = connect(&node, &owners_key(&node)).await;
+    let code = retry(async || heartbeat(&mut client, &joined).await).await;
+    assert_eq!(code, ResponseError::UnknownMemberId.code());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_protocol_member_survives_a_coordinator_restart() {
+    let mut node = start().await;
+    let member = StrBytes::from_static_str("member");
+    let request =
+        ConsumerGroupHeartbeatRequest::default().with_group_id(app()).with_member_id(member.clone());
+    let first = request
+        .clone()
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_names(Some(vec![topic("orders"), topic("logs")]))
+        .with_topic_partitions(Some(Vec::new()));
+    let mut client = connect(&node, &owners_key(&node)).await;
+    assert_eq!(retry(async || client.call(1, first.clone()).await.error_code).await, 0);
+    let joined = client.call(1, first).await;
+    assert_eq!(joined.assignment.as_ref().unwrap().topic_partitions.len(), 2);
+    drop(client);
+
+    restart(&mut node).await;
+    let mut client = connect(&node, &owners_key(&node)).await;
+    assert_eq!(commit(&mut client, "logs", &member, joined.member_epoch).await, 0);
+    let resumed = client.call(1, request.with_member_epoch(joined.member_epoch)).await;
+    assert_eq!((resumed.error_code, resumed.member_epoch), (0, joined.member_epoch));
+    assert_eq!(resumed.assignment, joined.assignment);
 }

@@ -146,6 +146,8 @@ pub struct Coordinator {
     pub transactions: OnceCell<Mutex<Transactions>>,
     /// Told whenever one has ended everywhere.
     pub transaction_ends: watch::Sender<()>,
+    /// Locked between reading the version of a Kafka membership row and queueing its replacement.
+    pub kafka_writes: tokio::sync::Mutex<()>,
 }
 
 impl Coordinator {
@@ -289,6 +291,7 @@ impl Coordinators {
             cells: Mutex::default(),
             transactions: OnceCell::new(),
             transaction_ends: watch::Sender::new(()),
+            kafka_writes: tokio::sync::Mutex::default(),
         });
         by_shard.insert(leader.id, coordinator.clone());
         tokio::spawn(watch_over(

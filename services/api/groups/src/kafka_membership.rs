@@ -1,0 +1,48 @@
+//! Reads and replaces the stored membership of a Kafka group, on the leader of the group's shard.
+
+use meridian_coordination::kafka::stored;
+use meridian_coordination::stored::GroupId;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::find::until_applied;
+use crate::manager::GroupManager;
+use crate::refusals::not_kept;
+use crate::runtime::coordinator::Coordinator;
+
+/// Returns the stored membership, or an empty one after a replacement has been committed.
+///
+/// # Errors
+/// VERSION_CONFLICT if another node has replaced the expected version.
+pub(crate) async fn exchange(
+    manager: &GroupManager,
+    coordinator: &Coordinator,
+    id: &GroupId,
+    request: &v1::KafkaMembershipRequest,
+) -> Result<v1::StoredKafkaMembership, ApiError> {
+    let (keeper, key) = (&coordinator.keeper, stored::key(id.tenant, &id.name));
+    let Some(replacement) = &request.replacement else { return read(manager, coordinator, key).await };
+    let ticket = {
+        let _lock = coordinator.kafka_writes.lock().await;
+        let current = read(manager, coordinator, key.clone()).await?.version;
+        let row = stored::replace(key, current, request.expected_version, replacement).ok_or_else(|| {
+            let message =
+                format!("another node has changed the members of group {}: load them again", id.name);
+            ApiError::new(Reason::VersionConflict, message)
+        })?;
+        keeper.keep(vec![row])
+    };
+    keeper.until_kept(ticket).await.map_err(not_kept)?;
+    Ok(v1::StoredKafkaMembership::default())
+}
+
+/// Reads a row once all earlier writes are applied.
+async fn read(
+    manager: &GroupManager,
+    coordinator: &Coordinator,
+    key: Vec<u8>,
+) -> Result<v1::StoredKafkaMembership, ApiError> {
+    coordinator.keeper.until_kept(coordinator.keeper.last()).await.map_err(not_kept)?;
+    until_applied(&coordinator.leader).await?;
+    let rows = manager.rows_behind(key, coordinator.leader.id).await?;
+    Ok(stored::read(rows.first()))
+}

@@ -1,0 +1,64 @@
+//! Forwards the Kafka listener's reads and writes of stored group membership to the leader of the group's shard.
+
+use std::time::Duration;
+
+use meridian_coordination::stored::GroupId;
+use meridian_groups::group_service::unexpected;
+use meridian_metadata::catalog::GROUP_SCOPE_CHANGES;
+use meridian_types::{StreamId, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::timeout;
+use v1::ask_group_request::Ask;
+use v1::ask_group_response::Answer;
+
+use super::guest::Guest;
+
+/// Limits the wait for the catalog, so that groups keep working in a region that is cut off from it.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limits the wait for a shard that has lost its majority.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Guest {
+    /// Raises the cluster to feature level 13. Returns false while a node is too old or the catalog is unavailable.
+    pub async fn enable_stored_membership(&self) -> bool {
+        let gateway = self.0.looks.gateway();
+        let level = || gateway.catalog().state().feature_level();
+        loop {
+            let before = level();
+            match timeout(FEATURE_LEVEL_TIMEOUT, gateway.require_feature_level(GROUP_SCOPE_CHANGES)).await {
+                Ok(Ok(())) => return true,
+                // A concurrent request has raised the level further.
+                Ok(Err(_)) if level() > before => {}
+                Ok(Err(_)) | Err(_) => return false,
+            }
+        }
+    }
+
+    /// Reads or replaces the stored members of a Kafka group of the client's tenant. Nothing is stored below feature level 13.
+    ///
+    /// # Errors
+    /// VERSION_CONFLICT if the expected version was replaced; NOT_LEADER or NOT_READY if the shard is unavailable.
+    pub async fn kafka_membership(
+        &self,
+        group: &str,
+        request: v1::KafkaMembershipRequest,
+    ) -> Result<v1::StoredKafkaMembership, ApiError> {
+        let gateway = self.0.looks.begin()?;
+        gateway.check_ready()?;
+        if gateway.catalog().state().feature_level() < GROUP_SCOPE_CHANGES {
+            return Ok(v1::StoredKafkaMembership::default());
+        }
+        let tenant = gateway.own_tenant()?;
+        let tenant = gateway.catalog().state().tenant_named(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
+        let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
+        let groups = self.0.groups.with_gateway(gateway.clone());
+        let response = Box::pin(groups.ask_group(&id, Vec::new(), Ask::KafkaMembership(request)));
+        let response = timeout(REQUEST_TIMEOUT, response).await.map_err(|_| {
+            ApiError::new(Reason::NotReady, format!("the shard of group {group} does not respond: try again"))
+        })?;
+        match response? {
+            Answer::KafkaMembership(membership) => Ok(membership),
+            other => Err(unexpected(&other)),
+        }
+    }
+}

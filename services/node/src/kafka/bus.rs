@@ -222,6 +222,18 @@ impl Caller for NodeCaller {
         self.guest.count_answered(stream, bytes);
     }
 
+    async fn enable_stored_membership(&self) -> bool {
+        Box::pin(self.guest.enable_stored_membership()).await
+    }
+
+    async fn membership(
+        &self,
+        group: &str,
+        request: v1::KafkaMembershipRequest,
+    ) -> Result<v1::StoredKafkaMembership, ApiError> {
+        Box::pin(self.guest.kafka_membership(group, request)).await
+    }
+
     fn coordinator(&self, group: &str) -> Option<NodeId> {
         let (coordinator, brokers) = (self.guest.coordinator(group)?, self.brokers());
         if brokers.iter().any(|broker| broker.node == coordinator) {

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use super::pages::page;
 use crate::access::new_key::to_be_stored;
 use meridian_gateway::Gateway;
-use meridian_gateway::audit::asked::NewKey;
+use meridian_gateway::audit::request::NewKey;
 use meridian_gateway::audit::changes::Ended;
 use meridian_gateway::gateway::caller::{Caller, KnownBy};
 use meridian_transport::connections::Connection;

@@ -10,13 +10,13 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use meridian_access::{AuditEvent, AuditStage, Call, KeyId, Resource, ResourceError};
 use meridian_types::NodeId;
+use meridian_wire::audit::{self, RequestResource, RequestSummary};
 use meridian_wire::{ApiError, GRPC_PREFIX, NODE_KEY, REQUEST_ID_KEY, Reason};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::audit::answered::was_so_before;
-use crate::audit::asked::{Asked, Known, NewKey, PermissionOn, shortened};
+use crate::audit::request::{AuditContext, NewKey, summarise, truncate};
 use crate::gateway::Gateway;
 use crate::gateway::incoming::Incoming;
 
@@ -53,7 +53,7 @@ impl Ended {
     }
 
     fn badly(outcome: String, message: &str) -> Self {
-        Self { outcome, message: Some(shortened(message, MESSAGE)) }
+        Self { outcome, message: Some(truncate(message, MESSAGE)) }
     }
 
     fn with_status(status: &Status) -> Self {
@@ -77,7 +77,7 @@ impl Ended {
         };
         let trailers = body.trailers().cloned();
         let bytes = body.to_bytes();
-        let is_unchanged = was_so_before(call, bytes.slice(GRPC_PREFIX.min(bytes.len())..));
+        let is_unchanged = audit::is_unchanged(call.path, bytes.slice(GRPC_PREFIX.min(bytes.len())..));
         let ended = match trailers.as_ref().and_then(error) {
             Some(status) => Self::with_status(&status),
             None if is_unchanged.unwrap_or(false) => Self::unchanged(),
@@ -149,13 +149,13 @@ impl Gateway {
         };
         let message = body.slice(GRPC_PREFIX.min(body.len())..);
         let new_key = NewKey(KeyId(rand::random()));
-        let asked = match self.let_in(call, message, &parts.headers, new_key) {
-            Ok(asked) => asked,
+        let summary = match self.let_in(call, message, &parts.headers, new_key) {
+            Ok(summary) => summary,
             Err(error) => return Ok(self.refuse_call(error)),
         };
         parts.extensions.insert(new_key);
-        let Asked { on, details, .. } = asked;
-        let event = AuditEvent { on: Some(on), details, ..self.audit_event(AuditStage::Requested) };
+        let RequestSummary { target, details, .. } = summary;
+        let event = AuditEvent { on: Some(target), details, ..self.audit_event(AuditStage::Requested) };
         let request = Request::from_parts(parts, Body::new(Full::new(body)));
         // Not before it is recorded.
         let answer = async move {
@@ -178,37 +178,37 @@ impl Gateway {
         message: Bytes,
         headers: &HeaderMap,
         new_key: NewKey,
-    ) -> Result<Asked, ApiError> {
+    ) -> Result<RequestSummary, ApiError> {
         let state = self.catalog().state();
         // The call may be for a node of another region, by way of this one.
         let named = headers.get(NODE_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
         let region = named.and_then(|node| state.region(state.node(node)?.region)).map(|row| &row.name);
         let region = region.unwrap_or(&self.me().region).as_str();
-        let mut asked = Asked::read(call, message, Known { catalog: &state, region, new_key })?;
-        match &asked.permission_on {
-            PermissionOn::Cluster => {}
-            PermissionOn::Tenant(tenant) => {
+        let mut summary = summarise(call, message, AuditContext { catalog: &state, region, new_key })?;
+        match &summary.resource {
+            RequestResource::Cluster => {}
+            RequestResource::Tenant(tenant) => {
                 let principal = self.admit(tenant)?;
                 if tenant.is_empty() {
-                    asked.on.insert_str(0, principal.tenant_name.as_str());
+                    summary.target.insert_str(0, principal.tenant_name.as_str());
                 }
             }
             // The request may name no tenant, and the record does.
-            PermissionOn::Stream(stream) => {
+            RequestResource::Stream(stream) => {
                 let (principal, name) = self.named(stream.as_ref())?;
-                asked.on = format!("{}/{name}", principal.tenant_name);
+                summary.target = format!("{}/{name}", principal.tenant_name);
             }
-            PermissionOn::Group(stream, group) => {
+            RequestResource::Group(stream, group) => {
                 let (principal, name, group) = self.named_group(stream.as_ref(), group)?;
-                asked.on = format!("{}/{name}@{group}", principal.tenant_name);
+                summary.target = format!("{}/{name}@{group}", principal.tenant_name);
             }
-            PermissionOn::Organisation(name) => self.may_as_owner(&state, name)?,
-            PermissionOn::Resource(resource) => {
+            RequestResource::Organisation(name) => self.may_as_owner(&state, name)?,
+            RequestResource::Grant(resource) => {
                 let bad = |error: ResourceError| ApiError::new(Reason::InvalidArgument, error.to_string());
                 self.may(&resource.parse::<Resource>().map_err(bad)?)?;
             }
         }
-        Ok(asked)
+        Ok(summary)
     }
 
     /// Records a change, makes it, and records what it came to.

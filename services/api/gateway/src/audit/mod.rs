@@ -3,9 +3,6 @@
 //! Flows in: calls that the door has let in, and refusals. Flows out: their records, then the change itself, then what it came to. Must
 //! never let a change be made whose record is not stored.
 
-mod answered;
-pub mod asked;
-mod asked_billing;
-mod asked_lists;
 pub mod changes;
 pub mod journal;
+pub mod request;

@@ -19,28 +19,4 @@ macro_rules! calls {
     };
 }
 
-calls! {
-    start_metering(StartMeteringRequest) -> StartMeteringResponse;
-    get_metering(GetMeteringRequest) -> GetMeteringResponse;
-    put_organisation(PutOrganisationRequest) -> PutOrganisationResponse;
-    list_organisations(ListOrganisationsRequest) -> ListOrganisationsResponse;
-    delete_organisation(DeleteOrganisationRequest) -> DeleteOrganisationResponse;
-    put_quota(PutQuotaRequest) -> PutQuotaResponse;
-    list_quotas(ListQuotasRequest) -> ListQuotasResponse;
-    delete_quota(DeleteQuotaRequest) -> DeleteQuotaResponse;
-    put_budget(PutBudgetRequest) -> PutBudgetResponse;
-    list_budgets(ListBudgetsRequest) -> ListBudgetsResponse;
-    delete_budget(DeleteBudgetRequest) -> DeleteBudgetResponse;
-    put_rate_card(PutRateCardRequest) -> PutRateCardResponse;
-    list_rate_cards(ListRateCardsRequest) -> ListRateCardsResponse;
-    delete_rate_card(DeleteRateCardRequest) -> DeleteRateCardResponse;
-    get_usage(GetUsageRequest) -> GetUsageResponse;
-    get_cost(GetCostRequest) -> GetCostResponse;
-    get_invoice(GetInvoiceRequest) -> GetInvoiceResponse;
-    list_invoices(ListInvoicesRequest) -> ListInvoicesResponse;
-    seal_invoices(SealInvoicesRequest) -> SealInvoicesResponse;
-    create_credit_note(CreateCreditNoteRequest) -> CreateCreditNoteResponse;
-    check_invoice(CheckInvoiceRequest) -> CheckInvoiceResponse;
-    list_line_frames(ListLineFramesRequest) -> ListLineFramesResponse;
-    get_reconciliation(GetReconciliationRequest) -> GetReconciliationResponse;
-}
+meridian_wire::with_billing_methods!(calls);

@@ -1,0 +1,484 @@
+//! Builds the audit record of a change from its request.
+//!
+//! The `audit` option of the proto method declares most of a record. This file adds the values that are computed or read from the catalog,
+//! and limits the record's size.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use meridian_access::{Call, KeyId, PrincipalName};
+use meridian_metadata::catalog::{Billing, Catalog};
+use meridian_types::{Cursor, StreamId, TenantName};
+use meridian_wire::audit::{RequestSummary, summarise_request};
+use meridian_wire::{ApiError, Reason, decode, v1};
+use serde_json::{Value, json};
+
+const MAX_TARGET_CHARS: usize = 600;
+/// The size limit of a record's details, as JSON.
+const MAX_DETAILS_BYTES: usize = 8 * 1024;
+/// A list in a record has at most this many names, followed by a count of the others.
+const MAX_LISTED_NAMES: usize = 50;
+
+/// The information in an audit record that the request does not contain.
+#[derive(Clone, Copy)]
+pub(super) struct AuditContext<'a> {
+    /// The catalog before the change.
+    pub catalog: &'a Catalog,
+    /// The region of the node that makes the change.
+    pub region: &'a str,
+    pub new_key: NewKey,
+}
+
+/// The ID for an API key that the call creates. The ID is chosen in advance, so that the record of the request contains it.
+#[derive(Clone, Copy, Debug)]
+pub struct NewKey(pub KeyId);
+
+/// Summarises the request of an audited call.
+///
+/// # Errors
+/// INVALID_ARGUMENT if the request cannot be decoded.
+pub(super) fn summarise(
+    call: &Call,
+    message: Bytes,
+    context: AuditContext<'_>,
+) -> Result<RequestSummary, ApiError> {
+    let not_audited = || ApiError::new(Reason::Internal, format!("{} has no audit option", call.name()));
+    let mut summary = summarise_request(call.path, message.clone())?.ok_or_else(not_audited)?;
+    add_computed_values(&mut summary, call, message, context)?;
+    summary.target = truncate(&summary.target, MAX_TARGET_CHARS);
+    let bytes = summary.details.to_string().len();
+    if bytes > MAX_DETAILS_BYTES {
+        summary.details = json!({ "left_out_bytes": bytes });
+    }
+    Ok(summary)
+}
+
+/// Truncates `text` to `max_chars` characters, and marks the cut with an ellipsis.
+pub(super) fn truncate(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Adds the values that an `audit` option cannot express. Most calls have none.
+fn add_computed_values(
+    summary: &mut RequestSummary,
+    call: &Call,
+    message: Bytes,
+    context: AuditContext<'_>,
+) -> Result<(), ApiError> {
+    let RequestSummary { target, details, .. } = summary;
+    let AuditContext { catalog, region, new_key } = context;
+    match call.method() {
+        "TrimStream" => details["before"] = cursor_json(&decode::<v1::TrimStreamRequest>(message)?.before),
+        "SkipTransactions" => details["region"] = region.into(),
+        "SettleDeletion" => {
+            let stream = StreamId(decode::<v1::SettleDeletionRequest>(message)?.stream_id);
+            if let Some(deletion) = catalog.deletion(stream) {
+                details["name"] = deletion.stream.name.as_str().into();
+            }
+        }
+        "CreateGroup" => {
+            let request: v1::CreateGroupRequest = decode(message)?;
+            let scope = if request.scope() == v1::GroupScope::Global { "global" } else { "region" };
+            details["scope"] = scope.into();
+            details["start"] = start_json(request.start);
+        }
+        "ResetGroup" => details["to"] = start_json(decode::<v1::ResetGroupRequest>(message)?.to),
+        "PutQueue" => {
+            let request: v1::PutQueueRequest = decode(message)?;
+            details["start"] = match request.start_cursor {
+                Some(cursor) => json!({ "cursor": cursor_json(&cursor) }),
+                None => request.start_latest.then_some("latest").into(),
+            };
+        }
+        "MoveShard" => {
+            let v1::MoveShardRequest { origin, number, .. } = decode(message)?;
+            let row =
+                meridian_wire::origin(origin.as_ref()).ok().and_then(|origin| catalog.region(origin.region));
+            *target = format!("shard {}/{number}", row.map_or("?", |row| row.name.as_str()));
+        }
+        "SetReplication" => *target = format!("region {region}"),
+        "DeleteTenant" => {
+            if let Ok(tenant) = decode::<v1::DeleteTenantRequest>(message)?.name.parse::<TenantName>() {
+                let grants = catalog.access().grants().iter_after(None);
+                add_names(details, "grants", grants.filter(|grant| grant.resource.tenant() == Some(&tenant)));
+                let row =
+                    catalog.tenant_named(&tenant).and_then(|row| catalog.billing().organisation_of(row.id));
+                add_names(details, "organisations", row.map(|row| &row.organisation.name));
+            }
+        }
+        "CreateServiceAccount" => {
+            let request: v1::CreateServiceAccountRequest = decode(message)?;
+            if request.has_description {
+                details["description"] = request.description.into();
+            }
+        }
+        "DeleteServiceAccount" => {
+            if let Ok(account) =
+                decode::<v1::DeleteServiceAccountRequest>(message)?.name.parse::<PrincipalName>()
+            {
+                let keys = catalog.access().keys().filter(|key| key.principal == account);
+                add_names(details, "api_keys", keys.map(|key| key.id));
+                let grants = catalog.access().grants().of(&account).into_iter();
+                add_names(
+                    details,
+                    "grants",
+                    grants.map(|grant| format!("{} {}", grant.role, grant.resource)),
+                );
+            }
+        }
+        "CreateApiKey" => details["new_api_key"] = new_key.0.to_string().into(),
+        // After the revocation, the key's ID alone would not show whose key it was.
+        "RevokeApiKey" => {
+            let id = decode::<v1::RevokeApiKeyRequest>(message)?.id.parse().ok();
+            if let Some(key) = id.and_then(|id| catalog.access().key(id)) {
+                details["principal"] = key.principal.as_str().into();
+            }
+        }
+        "PutOrganisation" => {
+            let organisation =
+                decode::<v1::PutOrganisationRequest>(message)?.organisation.unwrap_or_default();
+            add_names(details, "owners", &organisation.owners);
+            add_tenant_changes(details, &organisation, catalog.billing());
+        }
+        "DeleteOrganisation" => {
+            let name = decode::<v1::DeleteOrganisationRequest>(message)?.name;
+            let budgets = catalog.billing().organisation(&name).into_iter().flat_map(|row| row.budgets());
+            add_names(details, "budgets", budgets.map(|budget| &budget.name));
+        }
+        "PutQuota" => {
+            name_tenant_quota(
+                target,
+                &decode::<v1::PutQuotaRequest>(message)?.quota.unwrap_or_default().tenant,
+            );
+            // A quota without limits is recorded as an empty object.
+            if details.is_null() {
+                *details = json!({});
+            }
+        }
+        "DeleteQuota" => name_tenant_quota(target, &decode::<v1::DeleteQuotaRequest>(message)?.tenant),
+        // The usage stream has the text itself.
+        "PutRateCard" => {
+            let text = decode::<v1::PutRateCardRequest>(message)?.text;
+            details["blake3"] = blake3::hash(text.as_bytes()).to_string().into();
+        }
+        "SealInvoices" => {
+            let v1::SealInvoicesRequest { organisation, final_month, .. } = decode(message)?;
+            if organisation.is_empty() {
+                *target = "all organisations".to_owned();
+            }
+            if !final_month.is_empty() {
+                details["month"] = final_month.into();
+                details["final"] = true.into();
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// The text form of an encoded cursor, or an empty string if the cursor is invalid.
+fn cursor_json(bytes: &[u8]) -> Value {
+    let text = Cursor::from_bytes(bytes).map(|cursor| cursor.to_string()).unwrap_or_default();
+    truncate(&text, MAX_TARGET_CHARS).into()
+}
+
+/// A group's start position, or null if the request has none.
+fn start_json(start: Option<v1::GroupStart>) -> Value {
+    use v1::group_start::From;
+    match start.and_then(|start| start.from) {
+        None => Value::Null,
+        Some(From::Earliest(_)) => json!("earliest"),
+        Some(From::Latest(_)) => json!("latest"),
+        Some(From::TimeMs(time_ms)) => json!({ "time_ms": time_ms }),
+        Some(From::Cursor(cursor)) => json!({ "cursor": cursor_json(&cursor) }),
+    }
+}
+
+/// Replaces the declared target, which names a principal, if the quota belongs to a tenant.
+fn name_tenant_quota(target: &mut String, tenant: &str) {
+    if !tenant.is_empty() {
+        *target = format!("quota of tenant {tenant}");
+    }
+}
+
+/// Records a list of names under `key`, unless the list is empty.
+fn add_names(details: &mut Value, key: &str, names: impl IntoIterator<Item = impl ToString>) {
+    let mut names = names.into_iter();
+    let mut listed: Vec<String> =
+        names.by_ref().take(MAX_LISTED_NAMES).map(|name| name.to_string()).collect();
+    if listed.len() == MAX_LISTED_NAMES {
+        let omitted = names.count();
+        listed.extend((omitted > 0).then(|| format!("and {omitted} more")));
+    }
+    if !listed.is_empty() {
+        details[key] = listed.into();
+    }
+}
+
+/// An organisation can have thousands of tenants, so its record names only those that are added, relabelled or removed.
+fn add_tenant_changes(details: &mut Value, organisation: &v1::Organisation, billing: &Billing) {
+    fn labels_by_tenant(organisation: &v1::Organisation) -> BTreeMap<&String, &BTreeMap<String, String>> {
+        organisation.tenants.iter().map(|tenant| (&tenant.name, &tenant.labels)).collect()
+    }
+    let old = billing.organisation(&organisation.name).map(|row| labels_by_tenant(&row.organisation));
+    let (old, new) = (old.unwrap_or_default(), labels_by_tenant(organisation));
+    let relabelled = new.keys().filter(|name| old.get(**name).is_some_and(|labels| *labels != new[**name]));
+    add_names(details, "tenants_added", new.keys().filter(|name| !old.contains_key(**name)));
+    add_names(details, "tenants_relabelled", relabelled);
+    add_names(details, "tenants_removed", old.keys().filter(|name| !new.contains_key(**name)));
+    details["tenants"] = new.len().into();
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_access::{ApiKey, CALLS, Grant, Needs, Scope, StoredKey};
+    use meridian_metadata::catalog::{
+        AccessChange, BillingChange, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow,
+        RegionRow, ServiceAccountRow, StreamSettings,
+    };
+    use meridian_types::{NodeId, RegionId, RegionName, StreamName, TenantId, Timestamp};
+    use meridian_wire::Message;
+    use meridian_wire::audit::{RequestResource, is_unchanged};
+
+    use super::*;
+
+    /// A cluster of the region `us`, with `changes` made.
+    fn catalog(changes: impl IntoIterator<Item = Change>) -> Catalog {
+        let region = RegionId(1);
+        let node = NodeRow {
+            id: NodeId(1),
+            region,
+            disk: "00000000-0000-0000-0000-0000000000d1".parse().unwrap(),
+            peer_address: "http://a:1".to_owned(),
+            client_address: "http://a:2".to_owned(),
+            max_feature_level: MAX_FEATURE_LEVEL,
+            added: false,
+            replaces: None,
+        };
+        let genesis = Genesis {
+            cluster: "00000000-0000-0000-0000-0000000000c1".parse().unwrap(),
+            feature_level: MAX_FEATURE_LEVEL,
+            regions: vec![RegionRow::first(region, RegionName::new("us").unwrap(), 16)],
+            nodes: vec![node],
+        };
+        let mut catalog = Catalog::default();
+        for change in std::iter::once(Change::Genesis(genesis)).chain(changes) {
+            catalog.apply(Command::new(Timestamp(1), change)).unwrap();
+        }
+        catalog
+    }
+
+    fn read_in(catalog: &Catalog, path: &str, message: &impl Message) -> RequestSummary {
+        let call = Call::of(&format!("/meridian.v1.{path}")).expect(path);
+        let context = AuditContext { catalog, region: "eu", new_key: NewKey(KeyId(7)) };
+        summarise(call, message.encode_to_vec().into(), context).unwrap()
+    }
+
+    fn read(path: &str, message: &impl Message) -> RequestSummary {
+        read_in(&catalog([]), path, message)
+    }
+
+    #[test]
+    fn every_change_says_what_it_is_about_and_what_it_takes() {
+        let catalog = Catalog::default();
+        let context = AuditContext { catalog: &catalog, region: "us", new_key: NewKey(KeyId(1)) };
+        for call in CALLS.iter().filter(|call| call.is_change) {
+            let asked = summarise(call, Bytes::new(), context).unwrap_or_else(|error| panic!("{error}"));
+            let Needs::Permission(_, scope) = call.needs else { panic!("{}", call.name()) };
+            let is_alike = match asked.resource {
+                RequestResource::Cluster => scope == Scope::Cluster,
+                RequestResource::Tenant(_) => scope == Scope::Tenant,
+                RequestResource::Stream(_) => scope == Scope::Stream,
+                RequestResource::Group(..) => scope == Scope::Group,
+                RequestResource::Grant(_) => scope == Scope::Grant,
+                RequestResource::Organisation(_) => scope == Scope::Owned,
+            };
+            assert!(is_alike, "{}", call.name());
+        }
+    }
+
+    #[test]
+    fn a_record_tells_what_was_asked_for() {
+        let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
+        let labels = [("team".to_owned(), "a".to_owned())].into();
+        let wanted = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
+        let create = v1::CreateStreamRequest { stream, settings: Some(wanted), timeout_ms: 5 };
+        let asked = read("StreamService/CreateStream", &create);
+        assert_eq!(asked.target, "shop/orders");
+        assert_eq!(asked.details, json!({ "partitions": 4, "labels": { "team": "a" } }));
+
+        let origin = Some(v1::Origin { region: 1, incarnation: 2 });
+        let moved = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
+        assert_eq!(read("ClusterService/MoveShard", &moved).target, "shard us/3");
+        let replicas = v1::SetReplicationRequest { replicas: 3 };
+        assert_eq!(read("ClusterService/SetReplication", &replicas).target, "region eu", "where it is done");
+
+        let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
+        let to = Some(v1::GroupStart { from: Some(v1::group_start::From::TimeMs(5)) });
+        let reset = v1::ResetGroupRequest { stream, group: "billing".into(), to, dry_run: false };
+        let reset = read("GroupService/ResetGroup", &reset);
+        assert_eq!(reset.target, "shop/orders@billing");
+        assert_eq!(reset.details, json!({ "to": { "time_ms": 5 }, "dry_run": false }));
+
+        let grant =
+            v1::Grant { principal: "service:x".into(), role: "viewer".into(), resource: "shop/*".into() };
+        let granted = read("AccessService/CreateGrant", &v1::CreateGrantRequest { grant: Some(grant) });
+        assert_eq!(granted.target, "service:x");
+        assert_eq!(granted.resource, RequestResource::Grant("shop/*".into()));
+        assert_eq!(granted.details, json!({ "role": "viewer", "resource": "shop/*" }));
+    }
+
+    #[test]
+    fn a_record_tells_whose_a_key_is_and_what_goes_with_an_account_or_a_tenant() {
+        let billing = || "service:billing".parse::<PrincipalName>().unwrap();
+        let id = KeyId(0xab);
+        let account =
+            ServiceAccountRow { name: billing(), description: String::new(), created_at: Timestamp(1) };
+        let key = StoredKey {
+            id,
+            principal: billing(),
+            hash: ApiKey::new(id, [1; 32]).hash(),
+            scram: None,
+            created_at: Timestamp(1),
+            expires_at: None,
+            last_used: None,
+        };
+        let grant: Grant = "service:billing publisher shop/orders".parse().unwrap();
+        let catalog = catalog(
+            [
+                AccessChange::CreateTenant("shop".parse().unwrap()),
+                AccessChange::CreateServiceAccount(account),
+                AccessChange::CreateApiKey(key),
+                AccessChange::CreateGrant(grant),
+            ]
+            .map(Change::ChangeAccess),
+        );
+        let name = || "service:billing".to_owned();
+        let created = v1::CreateApiKeyRequest { principal: name(), expires_at_ms: 9 };
+        let created = read_in(&catalog, "AccessService/CreateApiKey", &created);
+        assert_eq!(created.target, name());
+        assert_eq!(created.details, json!({ "new_api_key": "0000000000000007", "expires_at_ms": 9 }));
+
+        let revoked = |id: &str| {
+            let asked = v1::RevokeApiKeyRequest { id: id.to_owned() };
+            let asked = read_in(&catalog, "AccessService/RevokeApiKey", &asked);
+            (asked.target, asked.details)
+        };
+        let own = json!({ "principal": "service:billing" });
+        assert_eq!(revoked("00000000000000ab"), ("API key 00000000000000ab".to_owned(), own));
+        assert_eq!(revoked("ab"), ("API key ab".to_owned(), Value::Null));
+
+        let dropped = v1::DeleteServiceAccountRequest { name: name() };
+        assert_eq!(
+            read_in(&catalog, "AccessService/DeleteServiceAccount", &dropped).details,
+            json!({ "api_keys": ["00000000000000ab"], "grants": ["publisher shop/orders"] })
+        );
+        let dropped = v1::DeleteTenantRequest { name: "shop".to_owned() };
+        assert_eq!(
+            read_in(&catalog, "AccessService/DeleteTenant", &dropped).details,
+            json!({ "grants": ["service:billing publisher shop/orders"] })
+        );
+        let dropped = v1::DeleteTenantRequest { name: "default".to_owned() };
+        assert_eq!(read_in(&catalog, "AccessService/DeleteTenant", &dropped).details, Value::Null);
+    }
+
+    #[test]
+    fn a_record_of_billing_tells_what_changes_and_a_card_by_its_hash() {
+        let organisation = |tenants: &[(&str, &str)]| {
+            let tenant = |(name, team): &(&str, &str)| v1::OrganisationTenant {
+                name: (*name).to_owned(),
+                labels: [("team".to_owned(), (*team).to_owned())].into(),
+                id: 0,
+            };
+            let tenants = tenants.iter().map(tenant).collect();
+            v1::Organisation { name: "acme".into(), tenants, ..v1::Organisation::default() }
+        };
+        let tenants = ["a", "b", "c"].map(|name| AccessChange::CreateTenant(name.parse().unwrap()));
+        let before = Box::new(organisation(&[("a", "x"), ("b", "x"), ("c", "x")]));
+        let put = BillingChange::PutOrganisation { organisation: before, expected_version: None };
+        let catalog = catalog(tenants.map(Change::ChangeAccess).into_iter().chain([Change::Billing(put)]));
+        let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
+        let put = v1::PutOrganisationRequest { organisation, expected_version: None };
+        let put = read_in(&catalog, "BillingService/PutOrganisation", &put);
+        let told = json!({ "tenants": 3, "tenants_added": ["d"], "tenants_relabelled": ["b"], "tenants_removed": ["c"] });
+        assert_eq!((put.target.as_str(), put.details), ("organisation acme", told));
+
+        let quota = Some(v1::Quota { tenant: "a".into(), streams: Some(0), ..v1::Quota::default() });
+        let put = read("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        assert_eq!((put.target.as_str(), put.details), ("quota of tenant a", json!({ "streams": 0 })));
+
+        let text = "x".repeat(60_000);
+        let told =
+            json!({ "bytes": 60_000, "blake3": blake3::hash(text.as_bytes()).to_string(), "dry_run": false });
+        let card = v1::PutRateCardRequest { name: "list".into(), text, dry_run: false };
+        assert_eq!(read("BillingService/PutRateCard", &card).details, told);
+    }
+
+    #[test]
+    fn a_deleted_stream_is_told_by_the_name_that_it_had() {
+        let orders = CreateStream {
+            tenant: TenantId::DEFAULT,
+            name: StreamName::new("orders").unwrap(),
+            settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
+        };
+        let catalog = catalog([Change::CreateStream(orders), Change::DeleteStream(StreamId(1))]);
+        let settled = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 1, strays: vec![] };
+        let settled = read_in(&catalog, "StreamService/SettleDeletion", &settled);
+        assert_eq!(settled.target, "default, deleted stream 1");
+        assert_eq!(settled.details, json!({ "lanes": 0, "name": "orders" }));
+    }
+
+    #[test]
+    fn a_record_is_short_whatever_is_sent() {
+        let long = "é".repeat(20_000);
+        let account =
+            v1::CreateServiceAccountRequest { name: long.clone(), description: long, has_description: true };
+        let asked = read("AccessService/CreateServiceAccount", &account);
+        assert_eq!(asked.target.chars().count(), MAX_TARGET_CHARS + 1);
+        assert!(asked.details["left_out_bytes"].as_u64().unwrap() > 40_000);
+    }
+
+    /// Whoever adds a call that makes or drops a thing says how its answer tells that there was nothing to do.
+    #[test]
+    fn what_makes_and_drops_things_tells_whether_it_did() {
+        /// A key is always a new one, and a stream or group that is not there is an error. The answer for a group says if it was there, that
+        /// for a queue does not tell.
+        const ALWAYS_DO: [&str; 5] =
+            ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
+        for call in CALLS.iter().filter(|call| call.is_change) {
+            let makes_or_drops = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
+                .iter()
+                .any(|verb| call.method().starts_with(verb));
+            // What has no field says false.
+            let is_told = is_unchanged(call.path, Bytes::new()).unwrap();
+            assert_eq!(is_told, makes_or_drops && !ALWAYS_DO.contains(&call.method()), "{}", call.name());
+        }
+        let create = Call::of("/meridian.v1.GroupService/CreateGroup").unwrap();
+        let existed = v1::CreateGroupResponse { group: None, existed: true };
+        assert_eq!(is_unchanged(create.path, existed.encode_to_vec().into()).ok(), Some(true));
+    }
+
+    #[test]
+    fn long_lists_end_with_a_count() {
+        let mut details = Value::Null;
+        add_names(&mut details, "keys", 0..0);
+        assert_eq!(details, Value::Null);
+        add_names(&mut details, "keys", 0..MAX_LISTED_NAMES + 2);
+        assert_eq!(details["keys"][MAX_LISTED_NAMES], "and 2 more");
+    }
+
+    #[test]
+    fn computed_values_override_the_declared_ones() {
+        let seal = v1::SealInvoicesRequest { final_month: "2026-03".into(), ..Default::default() };
+        let seal = read("BillingService/SealInvoices", &seal);
+        assert_eq!(seal.target, "all organisations");
+        assert_eq!(seal.details, json!({ "month": "2026-03", "early": false, "final": true }));
+
+        let quota = Some(v1::Quota { principal: "user:ada".into(), ..Default::default() });
+        let put = read("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        assert_eq!((put.target.as_str(), put.details), ("quota of user:ada", json!({})));
+    }
+}

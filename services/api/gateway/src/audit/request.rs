@@ -397,9 +397,9 @@ mod tests {
             v1::Organisation { name: "acme".into(), tenants, ..v1::Organisation::default() }
         };
         let tenants = ["a", "b", "c"].map(|name| AccessChange::CreateTenant(name.parse().unwrap()));
-        let before = Box::new(organisation(&[("a", "x"), ("b", "x"), ("c", "x")]));
-        let put = BillingChange::PutOrganisation { organisation: before, expected_version: None };
-        let catalog = catalog(tenants.map(Change::ChangeAccess).into_iter().chain([Change::Billing(put)]));
+        let before = organisation(&[("a", "x"), ("b", "x"), ("c", "x")]);
+        let put = Change::billing(BillingChange::PutOrganisation(before), None);
+        let catalog = catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put]));
         let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
         let put = v1::PutOrganisationRequest { organisation, expected_version: None };
         let put = read_in(&catalog, "BillingService/PutOrganisation", &put);

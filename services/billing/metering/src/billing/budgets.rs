@@ -23,7 +23,7 @@ impl Billing {
         if amount <= Decimal::ZERO {
             return Err(invalid(format!("invalid budget amount {amount}: expected a value above 0")));
         }
-        let done = self.change_billing(BillingChange::PutBudget(budget.clone())).await?;
+        let done = self.change_billing(BillingChange::PutBudget(budget.clone()), None).await?;
         Ok(v1::PutBudgetResponse { budget: Some(budget), changed: done.changed })
     }
 
@@ -83,7 +83,8 @@ impl Billing {
     ) -> Result<v1::DeleteBudgetResponse, ApiError> {
         let v1::DeleteBudgetRequest { organisation, name } = request;
         self.gateway().may_as_owner(&self.catalog().state(), &organisation)?;
-        let deleted = self.drop_billing(BillingChange::DeleteBudget { organisation, name }).await?;
+        let budget = v1::Budget { organisation, name, ..Default::default() };
+        let deleted = self.drop_billing(BillingChange::DeleteBudget(budget)).await?;
         Ok(v1::DeleteBudgetResponse { deleted })
     }
 }

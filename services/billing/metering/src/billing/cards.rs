@@ -77,8 +77,8 @@ impl Billing {
             let rate_card = Some(same.map_or_else(next, |known| v1::RateCard::clone(&known.card)));
             return Ok(v1::PutRateCardResponse { rate_card, changed: same.is_none() });
         }
-        let change = BillingChange::PutCard { card: card.clone(), under: billing.terms_version() };
-        let changed = self.change_billing(change).await?.changed;
+        let change = BillingChange::PutRateCard(card.clone());
+        let changed = self.change_billing(change, Some(billing.terms_version())).await?.changed;
         let state = self.catalog().state();
         let row = state.billing().card(&card.name);
         let row = row.ok_or_else(|| {
@@ -142,7 +142,7 @@ impl Billing {
         request: v1::DeleteRateCardRequest,
     ) -> Result<v1::DeleteRateCardResponse, ApiError> {
         Ok(v1::DeleteRateCardResponse {
-            deleted: self.drop_billing(BillingChange::DeleteCard(request.name)).await?,
+            deleted: self.drop_billing(BillingChange::DeleteRateCard(request.name)).await?,
         })
     }
 }

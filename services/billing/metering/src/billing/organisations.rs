@@ -13,12 +13,12 @@ impl Billing {
         &self,
         request: v1::PutOrganisationRequest,
     ) -> Result<v1::PutOrganisationResponse, ApiError> {
-        let organisation = Box::new(given(request.organisation, "organisation")?);
+        let organisation = given(request.organisation, "organisation")?;
         // The catalog refuses it, too, but every node would have logged it.
         check_organisation(&organisation)?;
         let (name, expected_version) = (organisation.name.clone(), request.expected_version);
         let done =
-            self.change_billing(BillingChange::PutOrganisation { organisation, expected_version }).await?;
+            self.change_billing(BillingChange::PutOrganisation(organisation), expected_version).await?;
         let state = self.catalog().state();
         let row = state.billing().organisation(&name);
         let row = row.ok_or_else(|| {

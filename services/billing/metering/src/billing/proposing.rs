@@ -22,10 +22,14 @@ pub(super) struct Done {
 }
 
 impl Billing {
-    pub(super) async fn change_billing(&self, change: BillingChange) -> Result<Done, ApiError> {
+    pub(super) async fn change_billing(
+        &self,
+        change: BillingChange,
+        expected_version: Option<u64>,
+    ) -> Result<Done, ApiError> {
         self.check_readable()?;
         self.gateway().raise_feature_level(BILLING).await?;
-        match self.gateway().commit_change(Change::Billing(change)).await? {
+        match self.gateway().commit_change(Change::billing(change, expected_version)).await? {
             Outcome::BillingChanged { changed, revision, first_number } => {
                 if self.catalog().state().revision() < revision {
                     return Err(again("the change was committed, but this node has not applied it yet"));
@@ -57,7 +61,7 @@ impl Billing {
         self.gateway().raise_feature_level(INVOICE_NUMBERS).await?;
         let restored = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored);
-        Ok(v1::RestoreInvoiceNumbersResponse { changed: self.change_billing(change).await?.changed })
+        Ok(v1::RestoreInvoiceNumbersResponse { changed: self.change_billing(change, None).await?.changed })
     }
 
     /// Takes something away. False: it was not there, as nothing is below the feature level, which is not raised for that.
@@ -66,7 +70,7 @@ impl Billing {
         if self.catalog().state().feature_level() < BILLING {
             return Ok(false);
         }
-        Ok(self.change_billing(change).await?.changed)
+        Ok(self.change_billing(change, None).await?.changed)
     }
 }
 

@@ -42,8 +42,8 @@ impl Billing {
         &self,
         request: v1::PutQuotaRequest,
     ) -> Result<v1::PutQuotaResponse, ApiError> {
-        let change = BillingChange::PutQuota(Box::new(given(request.quota, "quota")?));
-        Ok(v1::PutQuotaResponse { changed: self.change_billing(change).await?.changed })
+        let change = BillingChange::PutQuota(given(request.quota, "quota")?);
+        Ok(v1::PutQuotaResponse { changed: self.change_billing(change, None).await?.changed })
     }
 
     pub(super) async fn list_quotas(
@@ -68,7 +68,8 @@ impl Billing {
     ) -> Result<v1::DeleteQuotaResponse, ApiError> {
         let v1::DeleteQuotaRequest { tenant, principal } = request;
         QuotaHolder::named(&tenant, &principal)?;
-        let deleted = self.drop_billing(BillingChange::DeleteQuota { tenant, principal }).await?;
+        let quota = v1::Quota { tenant, principal, ..Default::default() };
+        let deleted = self.drop_billing(BillingChange::DeleteQuota(quota)).await?;
         Ok(v1::DeleteQuotaResponse { deleted })
     }
 }

@@ -203,7 +203,8 @@ impl Billing {
         let told = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
         let told = round.invoices.iter().map(told).collect();
         let invoices = std::mem::replace(&mut round.invoices, told);
-        let done = self.change_billing(BillingChange::Seal { invoices, under }).await?;
+        let done =
+            self.change_billing(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(under)).await?;
         for (count, invoice) in (done.first_number..).zip(&mut round.invoices) {
             invoice.number = invoice_number(invoice.kind(), count);
         }
@@ -229,8 +230,9 @@ impl Billing {
         let created = note.number.is_empty();
         if created {
             self.meter().until_cut_is_safe(note.cut.as_ref()).await?;
-            let change = BillingChange::Credit { note: Box::new(note.clone()), under };
-            note.number = invoice_number(note.kind(), self.change_billing(change).await?.first_number);
+            let change = BillingChange::Credit(note.clone());
+            note.number =
+                invoice_number(note.kind(), self.change_billing(change, Some(under)).await?.first_number);
         }
         Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created })
     }

@@ -36,7 +36,7 @@ impl Billing {
         request: v1::StartMeteringRequest,
     ) -> Result<v1::StartMeteringResponse, ApiError> {
         let window_ms = if request.window_ms == 0 { HOUR_MS } else { request.window_ms };
-        let started = self.change_billing(BillingChange::StartMetering { window_ms }).await?.changed;
+        let started = self.change_billing(BillingChange::StartMetering(window_ms), None).await?.changed;
         Ok(v1::StartMeteringResponse {
             metering: self.catalog().state().billing().metering().copied(),
             started,

@@ -126,8 +126,10 @@ impl UsageMeter {
                 awaited = None;
             } else if self.is_in_second_region(end) {
                 awaited = None;
-                if let Err(error) =
-                    self.gateway().propose_change(Change::Billing(BillingChange::Published { through })).await
+                if let Err(error) = self
+                    .gateway()
+                    .propose_change(Change::billing(BillingChange::Published(through), None))
+                    .await
                 {
                     tracing::debug!(%error, "failed to remove published billing changes from the catalog");
                 }

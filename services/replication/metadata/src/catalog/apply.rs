@@ -10,7 +10,7 @@ use meridian_types::{
 
 use super::access_changes::own_tenant;
 use super::audit::change_audit;
-use super::billing_changes::change_billing;
+use super::billing_changes::{billing_level, change_billing};
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
 use super::deletions::{note_deletion, settle_deletion};
 use super::fields::{bad_name, check_labels};
@@ -21,7 +21,7 @@ use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{Answered, Catalog, Founded, REMEMBERED};
-use super::{AUDIT, BILLING, DELETIONS_KEPT, DROPS, MAX_FEATURE_LEVEL, NODES_CHANGE, STREAM_IDS_DIFFER};
+use super::{AUDIT, DELETIONS_KEPT, DROPS, MAX_FEATURE_LEVEL, NODES_CHANGE, STREAM_IDS_DIFFER};
 
 /// Clusters begin to count their streams at one of so many numbers, so far apart.
 const CLUSTERS: u64 = 1_000_000;
@@ -45,8 +45,7 @@ fn level_of(change: &Change) -> u32 {
         Change::SettleDeletion(_) => DELETIONS_KEPT,
         Change::ChangeAccess(change) => change.level(),
         Change::Audit(_) => AUDIT,
-        Change::Billing(super::command::BillingChange::ContinueNumbers(_)) => super::INVOICE_NUMBERS,
-        Change::Billing(_) => BILLING,
+        Change::Billing(command) => billing_level(command),
     }
 }
 
@@ -120,7 +119,7 @@ impl Catalog {
             Change::RestoreRegion(restore) => self.restore_region(restore),
             Change::ChangeAccess(change) => self.change_access(change, at),
             Change::Audit(change) => change_audit(self, change, at),
-            Change::Billing(change) => change_billing(self, change, at),
+            Change::Billing(change) => change_billing(self, *change, at),
             Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
     }

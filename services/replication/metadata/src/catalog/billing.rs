@@ -10,7 +10,9 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use rpds::RedBlackTreeMapSync;
 
+use super::fields::{narrow, principal};
 use super::outbox::Outbox;
+use super::refusal::{Refusal, malformed};
 
 /// See the module. Cheap to clone, however much: versions share what did not change.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -192,4 +194,82 @@ impl Billing {
         self.terms_version += 1;
         self.note(fact, at);
     }
+}
+
+fn owned<T: Clone>(row: &Arc<T>) -> T {
+    T::clone(row)
+}
+
+/// None where nothing was ever agreed: such a snapshot has the bytes that earlier builds write.
+pub(super) fn store(billing: &Billing) -> Option<v1::CatalogBillingState> {
+    let started = billing.started.as_deref();
+    let origin = |(region, incarnation): (&RegionId, &Incarnation)| v1::Origin {
+        region: region.0.into(),
+        incarnation: incarnation.0.into(),
+    };
+    let organisation = |row: &OrganisationRow| v1::CatalogOrganisation {
+        organisation: Some(owned(&row.organisation)),
+        sealed_through: row.sealed_through.clone(),
+        currency: row.currency.clone(),
+        budgets: row.budgets().map(owned).collect(),
+    };
+    let card = |row: &CardRow| v1::CatalogRateCard {
+        card: Some(owned(&row.card)),
+        sealed_through: row.sealed_through.clone(),
+    };
+    (*billing != Billing::default()).then(|| v1::CatalogBillingState {
+        metering: billing.metering().copied(),
+        first_metered_stream_id: started.map_or(0, |started| started.next_stream.0),
+        origins_at_start: started.iter().flat_map(|started| &started.incarnations).map(origin).collect(),
+        last_fact: billing.last_fact(),
+        waiting: billing.waiting().map(owned).collect(),
+        organisations: billing.organisations().map(organisation).collect(),
+        rate_cards: billing.cards.values().map(card).collect(),
+        deleted_rate_cards: billing.deleted_cards.iter().map(|(name, last)| (name.clone(), *last)).collect(),
+        tenant_quotas: billing.tenant_quotas().map(|(tenant, quota)| (tenant.0, owned(quota))).collect(),
+        principal_quotas: billing.principal_quotas.values().map(owned).collect(),
+        quota_version: billing.quota_version,
+        terms_version: billing.terms_version,
+        organisations_made: billing.organisations_made,
+        invoices: billing.invoices,
+        credit_notes: billing.credit_notes,
+    })
+}
+
+/// The inverse of [`store`].
+pub(super) fn restore(state: Option<v1::CatalogBillingState>) -> Result<Billing, Refusal> {
+    let state = state.unwrap_or_default();
+    let incarnation = |origin: &v1::Origin| {
+        let region = RegionId(narrow("region", origin.region)?);
+        Ok((region, Incarnation(narrow("incarnation", origin.incarnation)?)))
+    };
+    let incarnations = state.origins_at_start.iter().map(incarnation).collect::<Result<_, Refusal>>()?;
+    let next_stream = StreamId(state.first_metered_stream_id);
+    let tenant_quotas = state.tenant_quotas.into_iter();
+    let mut billing = Billing {
+        started: state.metering.map(|metering| Arc::new(Started { metering, next_stream, incarnations })),
+        outbox: Outbox::of_rows(state.last_fact, state.waiting),
+        deleted_cards: state.deleted_rate_cards.into_iter().collect(),
+        tenant_quotas: tenant_quotas.map(|(tenant, quota)| (TenantId(tenant), Arc::new(quota))).collect(),
+        quota_version: state.quota_version,
+        terms_version: state.terms_version,
+        organisations_made: state.organisations_made,
+        invoices: state.invoices,
+        credit_notes: state.credit_notes,
+        ..Billing::default()
+    };
+    for v1::CatalogOrganisation { organisation, sealed_through, currency, budgets } in state.organisations {
+        let organisation =
+            Arc::new(organisation.ok_or_else(|| malformed("a billing row has no organisation"))?);
+        let budgets = budgets.into_iter().map(|budget| (budget.name.clone(), Arc::new(budget))).collect();
+        billing.insert_organisation(OrganisationRow { organisation, sealed_through, currency, budgets });
+    }
+    for v1::CatalogRateCard { card, sealed_through } in state.rate_cards {
+        let card = Arc::new(card.ok_or_else(|| malformed("a billing row has no rate card"))?);
+        billing.cards.insert_mut(card.name.clone(), CardRow { card, sealed_through });
+    }
+    for quota in state.principal_quotas {
+        billing.principal_quotas.insert_mut(principal(&quota.principal)?, Arc::new(quota));
+    }
+    Ok(billing)
 }

@@ -19,6 +19,7 @@ use super::quotas::{delete_quota, put_quota};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
+use super::{BILLING, INVOICE_NUMBERS};
 
 /// The longest text of a rate card, in bytes.
 pub const CARD_BYTES: usize = 64 * 1024;
@@ -31,31 +32,43 @@ pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
     format!("{prefix}-{count:06}")
 }
 
-pub(super) fn change_billing(catalog: &mut Catalog, change: BillingChange, at: Timestamp) -> Reply {
+/// The feature level that a billing command requires.
+pub(super) fn billing_level(command: &v1::CatalogBilling) -> u32 {
+    match command.change {
+        Some(BillingChange::ContinueNumbers(_)) => INVOICE_NUMBERS,
+        _ => BILLING,
+    }
+}
+
+/// Applies a billing command. Repeating a change, or deleting an object that does not exist, is not an error.
+pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling, at: Timestamp) -> Reply {
+    let v1::CatalogBilling { expected_version, change } = command;
+    let terms_version =
+        || expected_version.ok_or_else(|| malformed("this billing change requires an expected version"));
     let mut first_number = 0;
-    let changed = match change {
-        BillingChange::StartMetering { window_ms } => start_metering(catalog, window_ms, at)?,
-        BillingChange::PutOrganisation { organisation, expected_version } => {
-            put_organisation(catalog, *organisation, expected_version, at)?
+    let changed = match change.ok_or_else(|| malformed("the billing change is empty"))? {
+        BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, at)?,
+        BillingChange::PutOrganisation(organisation) => {
+            put_organisation(catalog, organisation, expected_version, at)?
         }
         BillingChange::DeleteOrganisation(name) => catalog.billing.delete_organisation(&name, at),
-        BillingChange::PutQuota(quota) => put_quota(catalog, *quota, at)?,
-        BillingChange::DeleteQuota { tenant, principal } => delete_quota(catalog, &tenant, &principal)?,
+        BillingChange::PutQuota(quota) => put_quota(catalog, quota, at)?,
+        BillingChange::DeleteQuota(quota) => delete_quota(catalog, &quota.tenant, &quota.principal)?,
         BillingChange::PutBudget(budget) => catalog.billing.put_budget(budget)?,
-        BillingChange::DeleteBudget { organisation, name } => {
-            catalog.billing.delete_budget(&organisation, &name)
+        BillingChange::DeleteBudget(budget) => {
+            catalog.billing.delete_budget(&budget.organisation, &budget.name)
         }
-        BillingChange::PutCard { card, under } => catalog.billing.put_card(card, under, at)?,
-        BillingChange::DeleteCard(name) => catalog.billing.delete_card(&name)?,
-        BillingChange::Seal { invoices, under } => {
+        BillingChange::PutRateCard(card) => catalog.billing.put_card(card, terms_version()?, at)?,
+        BillingChange::DeleteRateCard(name) => catalog.billing.delete_card(&name)?,
+        BillingChange::Seal(sealed) => {
             first_number = catalog.billing.invoices + 1;
-            catalog.billing.seal(invoices, under, at)?
+            catalog.billing.seal(sealed.invoices, terms_version()?, at)?
         }
-        BillingChange::Credit { note, under } => {
+        BillingChange::Credit(note) => {
             first_number = catalog.billing.credit_notes + 1;
-            catalog.billing.credit(*note, under, at)?
+            catalog.billing.credit(note, terms_version()?, at)?
         }
-        BillingChange::Published { through } => catalog.billing.outbox.forget(through),
+        BillingChange::Published(through) => catalog.billing.outbox.forget(through),
         BillingChange::ContinueNumbers(restored) => {
             let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
                 restored;

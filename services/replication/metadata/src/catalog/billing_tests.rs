@@ -16,7 +16,11 @@ fn change(catalog: &mut Catalog, change: Change) -> Reply {
 
 /// Whether it changed something, or why not.
 fn bill(catalog: &mut Catalog, what: BillingChange) -> Result<bool, RefusalCode> {
-    match change(catalog, Change::Billing(what)).map_err(|refusal| refusal.code)? {
+    bill_at(catalog, what, None)
+}
+
+fn bill_at(catalog: &mut Catalog, what: BillingChange, version: Option<u64>) -> Result<bool, RefusalCode> {
+    match change(catalog, Change::billing(what, version)).map_err(|refusal| refusal.code)? {
         Outcome::BillingChanged { changed, revision, .. } if revision == catalog.revision() => Ok(changed),
         other => panic!("{other:?}"),
     }
@@ -46,13 +50,13 @@ fn organisation(name: &str, card: &str, tenants: &[&str]) -> v1::Organisation {
 }
 
 fn put(organisation: v1::Organisation) -> BillingChange {
-    BillingChange::PutOrganisation { organisation: Box::new(organisation), expected_version: None }
+    BillingChange::PutOrganisation(organisation)
 }
 
 fn put_card(catalog: &mut Catalog, name: &str, text: &str, currency: &str) -> Result<bool, RefusalCode> {
     let (name, text, currency) = (name.into(), text.into(), currency.into());
     let card = v1::RateCard { name, text, currency, ..Default::default() };
-    bill(catalog, BillingChange::PutCard { card, under: catalog.billing().terms_version() })
+    bill_at(catalog, BillingChange::PutRateCard(card), Some(catalog.billing().terms_version()))
 }
 
 fn invoice(catalog: &Catalog, name: &str, month: &str) -> v1::Invoice {
@@ -70,7 +74,11 @@ fn invoice(catalog: &Catalog, name: &str, month: &str) -> v1::Invoice {
 
 fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, RefusalCode> {
     let invoices = invoices.iter().map(|(name, month)| invoice(catalog, name, month)).collect();
-    bill(catalog, BillingChange::Seal { invoices, under: catalog.billing().terms_version() })
+    bill_at(
+        catalog,
+        BillingChange::Seal(v1::CatalogInvoices { invoices }),
+        Some(catalog.billing().terms_version()),
+    )
 }
 
 /// The facts that wait, in a few words each. They are forgotten then.
@@ -89,7 +97,7 @@ fn published(catalog: &mut Catalog) -> Vec<String> {
     let (told, through): (Vec<String>, _) = (told.collect(), catalog.billing().last_fact());
     let numbers = catalog.billing().waiting().map(|fact| fact.number);
     assert!(numbers.eq(through + 1 - told.len() as u64..=through), "without gaps");
-    assert_eq!(bill(catalog, BillingChange::Published { through }), Ok(!told.is_empty()));
+    assert_eq!(bill(catalog, BillingChange::Published(through)), Ok(!told.is_empty()));
     told
 }
 
@@ -102,7 +110,7 @@ fn until_something_is_agreed_a_snapshot_is_as_earlier_builds_write_it() {
     assert_eq!(v1::CatalogState::decode(catalog.snapshot()).unwrap().billing, None);
 
     catalog.feature_level = BILLING - 1;
-    let start = BillingChange::StartMetering { window_ms: 1000 };
+    let start = BillingChange::StartMetering(1000);
     assert_eq!(bill(&mut catalog, start), Err(RefusalCode::FeatureLevel));
     let grant = AccessChange::CreateGrant("user:ada billing cluster".parse().unwrap());
     assert_eq!(code(change(&mut catalog, Change::ChangeAccess(grant))), RefusalCode::FeatureLevel);
@@ -114,7 +122,7 @@ fn metering_begins_once_and_tells_of_all_that_there_is() {
     change(&mut catalog, Change::Audit(AuditChange::Open)).unwrap();
     let old = stream(&mut catalog, "old", 1);
     assert_eq!(put_card(&mut catalog, "list", "a", "EUR"), Ok(true));
-    let start = |window_ms| BillingChange::StartMetering { window_ms };
+    let start = BillingChange::StartMetering;
     for bad in [0, 500, 7000, 7_200_000] {
         assert_eq!(bill(&mut catalog, start(bad)), Err(RefusalCode::Malformed), "{bad}");
     }
@@ -171,9 +179,7 @@ fn a_tenant_is_in_one_organisation_until_either_goes() {
     for (expected, reply) in
         [(0, Err(RefusalCode::VersionConflict)), (2, Err(RefusalCode::VersionConflict)), (1, Ok(false))]
     {
-        let organisation = Box::new(organisation("acme", "", &["a", "b"]));
-        let put = BillingChange::PutOrganisation { organisation, expected_version: Some(expected) };
-        assert_eq!(bill(&mut catalog, put), reply);
+        assert_eq!(bill_at(&mut catalog, put(organisation("acme", "", &["a", "b"])), Some(expected)), reply);
     }
 
     access(&mut catalog, AccessChange::DeleteTenant("a".parse().unwrap()));
@@ -203,7 +209,11 @@ fn budgets_go_with_their_organisation() {
     assert_eq!(catalog.billing().organisation("acme").unwrap().budgets().count(), 1);
     bill(&mut catalog, BillingChange::DeleteOrganisation("acme".into())).unwrap();
     bill(&mut catalog, put(organisation("acme", "", &[]))).unwrap();
-    let delete = BillingChange::DeleteBudget { organisation: "acme".into(), name: "all".into() };
+    let delete = BillingChange::DeleteBudget(v1::Budget {
+        organisation: "acme".into(),
+        name: "all".into(),
+        ..Default::default()
+    });
     assert_eq!(bill(&mut catalog, delete), Ok(false));
 }
 
@@ -212,7 +222,7 @@ fn streams_and_partitions_stay_within_their_quota() {
     let mut catalog = founded();
     let quota = |streams, partitions| {
         let quota = v1::Quota { tenant: "default".into(), streams, partitions, ..Default::default() };
-        BillingChange::PutQuota(Box::new(quota))
+        BillingChange::PutQuota(quota)
     };
     let one = stream(&mut catalog, "one", 3);
     assert_eq!(bill(&mut catalog, quota(Some(2), Some(5))), Ok(true));
@@ -242,7 +252,7 @@ fn a_quota_and_ownership_go_with_whose_they_are() {
     let mut catalog = with_tenants(&["shop"]);
     let quota = |tenant: &str, principal: &str, stored_bytes| {
         let (tenant, principal) = (tenant.into(), principal.into());
-        BillingChange::PutQuota(Box::new(v1::Quota { tenant, principal, stored_bytes, ..Default::default() }))
+        BillingChange::PutQuota(v1::Quota { tenant, principal, stored_bytes, ..Default::default() })
     };
     for (refused, why) in [
         (quota("", "", None), RefusalCode::Malformed),
@@ -283,7 +293,7 @@ fn a_version_of_a_card_is_never_given_again() {
     let changed = ["a", "a", "b"].map(|text| put_card(&mut catalog, "list", text, "EUR"));
     assert_eq!(changed, [Ok(true), Ok(false), Ok(true)]);
     bill(&mut catalog, put(organisation("acme", "list", &[]))).unwrap();
-    let delete = || BillingChange::DeleteCard("list".into());
+    let delete = || BillingChange::DeleteRateCard("list".into());
     assert_eq!(bill(&mut catalog, delete()), Err(RefusalCode::CardInUse));
     bill(&mut catalog, put(organisation("acme", "", &[]))).unwrap();
     assert_eq!((bill(&mut catalog, delete()), bill(&mut catalog, delete())), (Ok(true), Ok(false)));
@@ -302,7 +312,7 @@ fn invoices_are_numbered_without_gaps_and_race_nothing() {
     let (invoices, under) = (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
     put_card(&mut catalog, "list", "b", "EUR").unwrap();
     assert_eq!(
-        bill(&mut catalog, BillingChange::Seal { invoices, under }),
+        bill_at(&mut catalog, BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(under)),
         Err(RefusalCode::VersionConflict)
     );
     published(&mut catalog);
@@ -310,7 +320,10 @@ fn invoices_are_numbered_without_gaps_and_race_nothing() {
     let under = catalog.billing().terms_version();
     assert_eq!(seal(&mut catalog, &[("a", "2026-01"), ("b", "2026-01")]), Ok(true));
     let card = v1::RateCard { name: "list".into(), currency: "EUR".into(), ..Default::default() };
-    assert_eq!(bill(&mut catalog, BillingChange::PutCard { card, under }), Err(RefusalCode::VersionConflict));
+    assert_eq!(
+        bill_at(&mut catalog, BillingChange::PutRateCard(card), Some(under)),
+        Err(RefusalCode::VersionConflict)
+    );
     for again in [[("a", "2026-02"), ("b", "2026-01")], [("a", "2026-02"), ("a", "2026-02")]] {
         assert_eq!(seal(&mut catalog, &again), Err(RefusalCode::MonthSealed));
     }
@@ -319,9 +332,14 @@ fn invoices_are_numbered_without_gaps_and_race_nothing() {
 
     let kind = v1::invoice::Kind::CreditNote.into();
     let note = v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
-    let credit = BillingChange::Credit { note: Box::new(note), under: catalog.billing().terms_version() };
-    assert_eq!(bill(&mut catalog, credit.clone()), Ok(true));
-    assert_eq!(bill(&mut catalog, credit), Err(RefusalCode::VersionConflict), "it may be too much by now");
+    let (credit, version) = (BillingChange::Credit(note), Some(catalog.billing().terms_version()));
+    assert_eq!(bill(&mut catalog, credit.clone(),), Err(RefusalCode::Malformed), "a version is required");
+    assert_eq!(bill_at(&mut catalog, credit.clone(), version), Ok(true));
+    assert_eq!(
+        bill_at(&mut catalog, credit, version),
+        Err(RefusalCode::VersionConflict),
+        "it may be too much by now"
+    );
     assert_eq!(published(&mut catalog), ["INV-000001 a", "INV-000002 b", "INV-000003 b", "CN-000001 a"]);
 
     assert_eq!(put_card(&mut catalog, "list", "c", "USD"), Err(RefusalCode::MonthSealed));
@@ -332,16 +350,16 @@ fn invoices_are_numbered_without_gaps_and_race_nothing() {
 fn while_too_many_facts_wait_nothing_is_made_and_all_can_be_deleted() {
     let mut catalog = founded();
     let orders = stream(&mut catalog, "orders", 1);
-    bill(&mut catalog, BillingChange::StartMetering { window_ms: 1000 }).unwrap();
+    bill(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
     let large = v1::RateCard { text: "x".repeat(64 << 20), ..Default::default() };
     catalog.billing.note(Fact::RateCard(large), Timestamp(5));
     let shop = Change::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
-    for made in [create("more", 1), shop, Change::Billing(put(organisation("acme", "", &[])))] {
+    for made in [create("more", 1), shop, Change::billing(put(organisation("acme", "", &[])), None)] {
         assert_eq!(code(catalog.apply(at(6, made))), RefusalCode::FactsFull);
     }
     catalog.apply(at(6, Change::Audit(AuditChange::Open))).unwrap();
     catalog.apply(at(6, Change::DeleteStream(orders))).unwrap();
-    catalog.apply(at(7, Change::Billing(BillingChange::Published { through: u64::MAX }))).unwrap();
+    catalog.apply(at(7, Change::billing(BillingChange::Published(u64::MAX), None))).unwrap();
     stream(&mut catalog, "more", 1);
     assert_eq!(published(&mut catalog), ["stream more"]);
 }
@@ -349,7 +367,7 @@ fn while_too_many_facts_wait_nothing_is_made_and_all_can_be_deleted() {
 #[test]
 fn only_commands_of_billing_may_be_large() {
     let most = |change| Catalog::most_bytes(&at(1, change).to_bytes());
-    assert_eq!(most(Change::Billing(BillingChange::Published { through: 1 })), BILLING_COMMAND_BYTES);
+    assert_eq!(most(Change::billing(BillingChange::Published(1), None)), BILLING_COMMAND_BYTES);
     assert_eq!(most(create("orders", 1)), 48 * 1024);
 }
 

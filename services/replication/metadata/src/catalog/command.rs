@@ -9,6 +9,7 @@ use meridian_types::{
     Timestamp, listed,
 };
 use meridian_wire::v1;
+pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
 use uuid::Uuid;
 
 use super::past::Past;
@@ -45,7 +46,7 @@ impl Command {
 }
 
 /// What to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// Found the cluster: the first command, and only that.
     Genesis(Genesis),
@@ -72,9 +73,19 @@ pub enum Change {
     /// Keep the audit stream.
     Audit(AuditChange),
     /// Change what is agreed with those who use the cluster, or bill them.
-    Billing(BillingChange),
+    Billing(Box<v1::CatalogBilling>),
     /// Allow the commands of the next feature level.
     RaiseFeatureLevel(u32),
+}
+
+/// The billing messages contain no floating-point numbers.
+impl Eq for Change {}
+
+impl Change {
+    /// A billing command. `CatalogBilling` in catalog.proto describes which changes need an `expected_version`.
+    pub fn billing(change: BillingChange, expected_version: Option<u64>) -> Self {
+        Self::Billing(Box::new(v1::CatalogBilling { expected_version, change: Some(change) }))
+    }
 }
 
 /// What to change of who may do what. The same again is no error, nor is taking away what is not there.
@@ -114,78 +125,6 @@ pub enum AuditChange {
     /// Forget those of these numbers: they are in the stream.
     Published(Vec<u64>),
 }
-
-/// What to change of what is agreed and billed. The same again is no error, nor is taking away what is not there.
-///
-/// `under` is the version of the terms under which the proposer has checked or computed it: refused where that is over.
-#[derive(Clone, Debug, PartialEq)]
-pub enum BillingChange {
-    /// Begin to meter, and make the stream of usage.
-    StartMetering {
-        /// Whole seconds that divide an hour.
-        window_ms: u64,
-    },
-    /// Make an organisation, or have it be so. The first one starts metering.
-    PutOrganisation {
-        /// What the catalog gives is not looked at.
-        organisation: Box<v1::Organisation>,
-        /// Refused where its version is another; 0: where it is there; `None`: any.
-        expected_version: Option<u64>,
-    },
-    /// Drop one and its budgets, by its name.
-    DeleteOrganisation(String),
-    /// Have these be all limits of a tenant or a principal. One on stored or mirrored bytes starts metering.
-    PutQuota(Box<v1::Quota>),
-    /// Have it be without limits.
-    DeleteQuota {
-        /// Empty: it is a principal's.
-        tenant: String,
-        /// Empty: it is a tenant's.
-        principal: String,
-    },
-    /// Make a budget, or have it be so.
-    PutBudget(v1::Budget),
-    /// Drop one.
-    DeleteBudget {
-        /// Whose.
-        organisation: String,
-        /// Which.
-        name: String,
-    },
-    /// Make a rate card, or its next version.
-    PutCard {
-        /// Its name, text and currency.
-        card: v1::RateCard,
-        /// See above.
-        under: u64,
-    },
-    /// Drop one that no organisation has, by its name.
-    DeleteCard(String),
-    /// Give invoices their numbers: all of them, or none.
-    Seal {
-        /// At most one of an organisation.
-        invoices: Vec<v1::Invoice>,
-        /// See above.
-        under: u64,
-    },
-    /// Give a credit note its number.
-    Credit {
-        /// Which.
-        note: Box<v1::Invoice>,
-        /// See above.
-        under: u64,
-    },
-    /// Forget facts: they are safe in the stream of usage.
-    Published {
-        /// The number of the last of them.
-        through: u64,
-    },
-    /// Continue after the numbers of another cluster, unless this one has given a number; and set an organisation's opening balance.
-    ContinueNumbers(v1::CatalogInvoiceNumbers),
-}
-
-/// The messages have no floating numbers.
-impl Eq for BillingChange {}
 
 /// The founding of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

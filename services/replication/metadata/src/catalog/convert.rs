@@ -66,7 +66,7 @@ impl From<&Command> for v1::CatalogCommand {
             }),
             Change::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
             Change::Audit(change) => WireChange::Audit(change.into()),
-            Change::Billing(change) => WireChange::Billing(change.into()),
+            Change::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
             Change::RaiseFeatureLevel(level) => {
                 WireChange::RaiseFeatureLevel(v1::CatalogRaiseFeatureLevel { level: *level })
             }
@@ -128,7 +128,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }),
             WireChange::ChangeAccess(change) => Change::ChangeAccess(change.try_into()?),
             WireChange::Audit(change) => Change::Audit(change.try_into()?),
-            WireChange::Billing(change) => Change::Billing(change.try_into()?),
+            WireChange::Billing(change) => Change::Billing(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
         Ok(Self { request: request_id(&wire.request_id)?, at: Timestamp(wire.at_ms), change })

@@ -11,7 +11,6 @@ mod apply;
 mod audit;
 mod billing;
 mod billing_changes;
-mod billing_wire;
 mod command;
 mod convert;
 mod deletions;

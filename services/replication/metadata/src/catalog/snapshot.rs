@@ -15,7 +15,7 @@ use super::quotas::count_partitions;
 use super::refusal::Refusal;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::state::{Answered, Catalog, Founded};
-use super::{access_wire, billing_wire};
+use super::{access_wire, billing};
 use crate::machine::Unsupported;
 
 /// The layout of [`v1::CatalogState`]. Fields may be added under it; a change of meaning takes the next.
@@ -50,7 +50,7 @@ impl Catalog {
                 .collect(),
             trimmed: self.trimmed.values().map(|before| before.to_bytes().into()).collect(),
             trim_times: self.trim_times.values().map(|times| times.as_ref().into()).collect(),
-            billing: billing_wire::store(&self.billing),
+            billing: billing::store(&self.billing),
             ..v1::CatalogState::default()
         };
         access_wire::store(&self.access, &mut state);
@@ -80,7 +80,7 @@ impl Catalog {
             ..Self::default()
         };
         catalog.access = access_wire::restore(&mut state).map_err(refused)?;
-        catalog.billing = billing_wire::restore(state.billing).map_err(refused)?;
+        catalog.billing = billing::restore(state.billing).map_err(refused)?;
         if !state.cluster_uuid.is_empty() {
             let cluster = Uuid::parse_str(&state.cluster_uuid).map_err(|_| bad("invalid cluster UUID"))?;
             catalog.founded =

@@ -1,4 +1,4 @@
-//! Changes of what is agreed, and of what is billed: rate cards, invoices and credit notes.
+//! Changes of what is agreed, and of what is billed: budgets, rate cards, invoices and credit notes.
 //!
 //! The catalog reads no card and computes no invoice. Whoever proposes has done that, and says under which version of the terms: so
 //! nothing is sealed by prices that have changed meanwhile, and no price changes of a month that was sealed meanwhile.
@@ -12,7 +12,7 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::billing::{Billing, CardRow};
 use super::command::BillingChange;
-use super::fields::check_name;
+use super::fields::{check_labels, check_name};
 use super::metering::start_metering;
 use super::organisations::put_organisation;
 use super::quotas::{delete_quota, put_quota};
@@ -25,6 +25,14 @@ use super::{BILLING, INVOICE_NUMBERS};
 pub const CARD_BYTES: usize = 64 * 1024;
 /// The most rate cards: they are in memory on every node.
 const CARDS: usize = 1000;
+
+/// The maximum number of budgets of an organisation.
+const BUDGETS: usize = 100;
+/// The most thresholds of a budget, and the highest, in per cent.
+const THRESHOLDS: usize = 10;
+const HIGHEST_THRESHOLD: u32 = 1000;
+/// Longer than any decimal number that prices are computed with.
+const AMOUNT_BYTES: usize = 40;
 
 /// What the invoice or credit note is called that is the `count`th of its kind.
 pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
@@ -156,6 +164,43 @@ impl Billing {
         self.deleted_cards.insert_mut(name.to_owned(), version);
         self.terms_version += 1;
         Ok(true)
+    }
+
+    fn put_budget(&mut self, budget: v1::Budget) -> Result<bool, Refusal> {
+        let v1::Budget { organisation, name, amount, labels, thresholds } = &budget;
+        check_name("a budget", name)?;
+        check_labels("a budget", labels)?;
+        if !(1..=AMOUNT_BYTES).contains(&amount.len()) {
+            return Err(malformed(
+                "a budget amount must be a decimal number greater than 0, such as 1500.00",
+            ));
+        }
+        let is_in_range = thresholds.iter().all(|threshold| (1..=HIGHEST_THRESHOLD).contains(threshold));
+        if thresholds.len() > THRESHOLDS || !is_in_range || !thresholds.is_sorted_by(|one, next| one < next) {
+            return Err(malformed(format!(
+                "a budget can have at most {THRESHOLDS} thresholds, in ascending order, from 1 to \
+                 {HIGHEST_THRESHOLD} per cent"
+            )));
+        }
+        let mut row = self.known_organisation(organisation)?.clone();
+        match row.budgets.get(name) {
+            Some(known) if **known == budget => return Ok(false),
+            None if row.budgets.size() >= BUDGETS => {
+                let message = format!(
+                    "organisation {organisation} has reached the limit of {BUDGETS} budgets; delete one"
+                );
+                return Err(malformed(message));
+            }
+            _ => {}
+        }
+        let organisation = organisation.clone();
+        row.budgets.insert_mut(name.clone(), Arc::new(budget));
+        self.organisations.insert_mut(organisation, row);
+        Ok(true)
+    }
+
+    fn delete_budget(&mut self, organisation: &str, name: &str) -> bool {
+        self.organisations.get_mut(organisation).is_some_and(|row| row.budgets.remove_mut(name))
     }
 
     fn check_metered(&self) -> Result<(), Refusal> {

@@ -1,4 +1,4 @@
-//! Organisations, the tenants in them, and their budgets.
+//! Organisations and their tenants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,16 +18,9 @@ use super::state::Catalog;
 /// The most of each that an organisation has: it is in memory on every node, and its invoice is one command.
 const TENANTS: usize = 5000;
 const OWNERS: usize = 100;
-const BUDGETS: usize = 100;
 const DISPLAY_NAME_BYTES: usize = 256;
 /// Of the names and labels of its tenants, each with those of the organisation, as an invoice has them.
 const TENANTS_BYTES: usize = 1024 * 1024;
-
-/// The most thresholds of a budget, and the highest, in per cent.
-const THRESHOLDS: usize = 10;
-const HIGHEST_THRESHOLD: u32 = 1000;
-/// Longer than any decimal number that prices are computed with.
-const AMOUNT_BYTES: usize = 40;
 
 /// What can be said of an organisation without the catalog: its name, and that nothing of it is too much.
 ///
@@ -225,42 +218,5 @@ impl Billing {
             organisation.owners.retain(|owner| owner != account.as_str());
             self.revise(row, organisation, at);
         }
-    }
-
-    pub(super) fn put_budget(&mut self, budget: v1::Budget) -> Result<bool, Refusal> {
-        let v1::Budget { organisation, name, amount, labels, thresholds } = &budget;
-        check_name("a budget", name)?;
-        check_labels("a budget", labels)?;
-        if !(1..=AMOUNT_BYTES).contains(&amount.len()) {
-            return Err(malformed(
-                "a budget amount must be a decimal number greater than 0, such as 1500.00",
-            ));
-        }
-        let is_in_range = thresholds.iter().all(|threshold| (1..=HIGHEST_THRESHOLD).contains(threshold));
-        if thresholds.len() > THRESHOLDS || !is_in_range || !thresholds.is_sorted_by(|one, next| one < next) {
-            return Err(malformed(format!(
-                "a budget can have at most {THRESHOLDS} thresholds, in ascending order, from 1 to \
-                 {HIGHEST_THRESHOLD} per cent"
-            )));
-        }
-        let mut row = self.known_organisation(organisation)?.clone();
-        match row.budgets.get(name) {
-            Some(known) if **known == budget => return Ok(false),
-            None if row.budgets.size() >= BUDGETS => {
-                let message = format!(
-                    "organisation {organisation} has reached the limit of {BUDGETS} budgets; delete one"
-                );
-                return Err(malformed(message));
-            }
-            _ => {}
-        }
-        let organisation = organisation.clone();
-        row.budgets.insert_mut(name.clone(), Arc::new(budget));
-        self.organisations.insert_mut(organisation, row);
-        Ok(true)
-    }
-
-    pub(super) fn delete_budget(&mut self, organisation: &str, name: &str) -> bool {
-        self.organisations.get_mut(organisation).is_some_and(|row| row.budgets.remove_mut(name))
     }
 }

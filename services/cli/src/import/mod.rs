@@ -132,7 +132,7 @@ async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Ou
         topics: args.topic,
         include: args.include,
         exclude: args.exclude,
-        renames: renames(args.rename)?,
+        renames: renames(args.rename).map_err(to_failure)?,
         groups: args.groups,
         no_groups: args.no_groups,
         global_groups: args.global_groups,

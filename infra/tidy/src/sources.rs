@@ -36,7 +36,7 @@ const CORES: &[&str] = &[
     "services/replication/metadata/src/machine",
     "services/replication/metadata/src/catalog",
     "services/replication/metadata/src/placement",
-    "services/api/gateway/src/audit/asked",
+    "services/api/gateway/src/audit/request",
     "services/api/groups/src/runtime/outlooks",
     "services/api/coordination/src",
     "services/api/quota/src",

@@ -1,12 +1,8 @@
 //! What the calls have alike: months, pages, and how a bad request is told.
 
-use meridian_metadata::catalog::Catalog;
 use meridian_rating::Month;
-use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message, Reason};
 
-use crate::billing::state::Billing;
-use crate::usage::writing::not_metered;
 use meridian_transport::pages::PageRoom;
 
 /// The most rows of a page, unless a call says otherwise.
@@ -44,33 +40,6 @@ pub(super) fn page<T: Message>(
         page.push(row);
     }
     (page, String::new())
-}
-
-impl Billing {
-    pub(super) fn present_month(&self) -> Month {
-        Month::of(self.clock().now())
-    }
-
-    /// The month that a request names, or else the present one.
-    ///
-    /// # Errors
-    /// NOT_METERED. INVALID_ARGUMENT: it is none, or one that can have no usage.
-    pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
-        let since = state.billing().metering().ok_or_else(not_metered)?.since_ms;
-        let first = Month::of(Timestamp(since));
-        // The node that began it may have had a clock ahead of this one's.
-        let present = self.present_month().max(first);
-        let month = if text.is_empty() { present } else { read_month(text)? };
-        if month > present {
-            return Err(invalid(format!(
-                "{month} has not started yet: the current month on this node's clock is {present}"
-            )));
-        }
-        if month < first {
-            return Err(invalid(format!("usage was not metered in {month}: metering started in {first}")));
-        }
-        Ok(month)
-    }
 }
 
 #[cfg(test)]

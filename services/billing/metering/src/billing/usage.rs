@@ -5,10 +5,13 @@ use std::sync::Arc;
 use meridian_ledger::Books;
 use meridian_metadata::catalog::{BillingChange, Catalog, HOUR_MS, RegionRow};
 use meridian_rating::Month;
+use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
+use crate::billing::requests::{invalid, read_month};
 use crate::billing::sight::sight;
 use crate::billing::state::Billing;
+use crate::usage::writing::not_metered;
 
 /// The regions that seal windows: one without nodes has nobody to do that, and no usage.
 pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
@@ -31,6 +34,31 @@ fn reconciliation(books: &Books, month: Month) -> v1::GetReconciliationResponse 
 }
 
 impl Billing {
+    pub(super) fn present_month(&self) -> Month {
+        Month::of(self.clock().now())
+    }
+
+    /// The month that a request names, or else the present one.
+    ///
+    /// # Errors
+    /// NOT_METERED. INVALID_ARGUMENT: it is none, or one that can have no usage.
+    pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
+        let since = state.billing().metering().ok_or_else(not_metered)?.since_ms;
+        let first = Month::of(Timestamp(since));
+        // The node that began it may have had a clock ahead of this one's.
+        let present = self.present_month().max(first);
+        let month = if text.is_empty() { present } else { read_month(text)? };
+        if month > present {
+            return Err(invalid(format!(
+                "{month} has not started yet: the current month on this node's clock is {present}"
+            )));
+        }
+        if month < first {
+            return Err(invalid(format!("usage was not metered in {month}: metering started in {first}")));
+        }
+        Ok(month)
+    }
+
     pub(super) async fn start_metering(
         &self,
         request: v1::StartMeteringRequest,

@@ -12,7 +12,7 @@ use crate::{Caller, Extent, Given, StreamView, TopicRules, Wanted, Writer};
 
 /// Its name, unless a stream has that.
 pub(crate) const NAME: &str = "__consumer_offsets";
-/// A stream of the bus, without events. Its queues keep the settings of share groups that had no other queue when they were configured.
+/// The empty stream whose placeholder queues store the settings of share groups below feature level 13.
 pub(crate) const PRESETS: &str = "__share_group_state";
 /// No stream of the bus has this id.
 pub(crate) const ID: StreamId = StreamId(0);

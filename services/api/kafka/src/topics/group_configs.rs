@@ -2,12 +2,13 @@
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
-use meridian_wire::v1;
+use meridian_coordination::queue_settings::{check_lease, check_tries};
+use meridian_wire::{Reason, v1};
 
 use super::Refused;
-use super::rights::{check_manages, check_permission};
+use super::rights::check_permission;
 use super::settings::{DELETE, Kind, SET, Told};
-use crate::groups::{change_queues, first_queue, settings_of_queues};
+use crate::groups::{change_queues, first_queue, settings_of_queues, store_preset, stored_preset};
 use crate::topic::internal::PRESETS;
 use crate::{Caller, group_ids};
 
@@ -15,6 +16,8 @@ const RESET: &str = "share.auto.offset.reset";
 const LOCK: &str = "share.record.lock.duration.ms";
 const TRIES: &str = "share.delivery.count.limit";
 const ISOLATION: &str = "share.isolation.level";
+/// The permission to change a queue.
+const CONSUME: &str = "consume";
 /// Where new queues begin.
 const EARLIEST: &str = "earliest";
 /// How queues read.
@@ -23,8 +26,10 @@ const COMMITTED: &str = "read_committed";
 /// What a group is configured to. Of several queues the first one says it.
 pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, Refused> {
     let name = group_ids::name_of(id)?;
-    let queue =
-        settings_of_queues(caller, name.as_str()).await?.into_iter().next().map(|(_, settings)| settings);
+    let queue = match settings_of_queues(caller, name.as_str()).await?.into_iter().next() {
+        Some((_, settings)) => Some(settings),
+        None => stored_preset(caller, &name).await?,
+    };
     let all = [
         (RESET, Kind::Text, EARLIEST, None, "A new share group starts at the earliest retained event."),
         (ISOLATION, Kind::Text, COMMITTED, None, "A share group receives only committed events."),
@@ -44,7 +49,9 @@ pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, R
         ),
     ];
     let told = all.into_iter().map(|(name, kind, usual, value, about)| {
-        let value = value.map_or_else(|| usual.to_owned(), |value| value.to_string());
+        let value = value
+            .filter(|value: &u64| *value > 0)
+            .map_or_else(|| usual.to_owned(), |value| value.to_string());
         Told { name, kind, is_set: value != usual, value, default: Some(usual.to_owned()), about }
     });
     Ok(told.collect())
@@ -69,27 +76,47 @@ pub(super) async fn alter<C: Caller>(
     }
     let name = group_ids::name_of(id)?;
     let mut queues = settings_of_queues(caller, name.as_str()).await?;
-    let needs_queue = queues.is_empty()
-        && [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0);
+    let preset = stored_preset(caller, &name).await?;
+    let sets_value = [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0);
+    let is_new = queues.is_empty() && preset.is_none() && sets_value;
+    // A grant on the placeholder's stream still allows a group to be configured.
+    let may_use_placeholder = is_new && caller.known(PRESETS).is_some();
     if is_trial {
-        if needs_queue && caller.known(PRESETS).is_none() {
-            check_manages(caller, PRESETS).await?;
+        for (stream, _) in &queues {
+            check_permission(caller, CONSUME, &format!("{stream}@{name}")).await?;
         }
-        for stream in queues.iter().map(|(stream, _)| stream.as_str()).chain(needs_queue.then_some(PRESETS)) {
-            check_permission(caller, "consume", &format!("{stream}@{name}")).await?;
+        if may_use_placeholder {
+            check_permission(caller, CONSUME, &format!("{PRESETS}@{name}")).await?;
+        } else if queues.is_empty() && (is_new || preset.is_some()) {
+            check_permission(caller, CONSUME, "*").await?;
         }
         return Ok(());
     }
-    if needs_queue {
-        let first = first_queue(caller).await.map_err(|mut error| {
-            error.message = format!(
-                "cannot store the settings of share group {id}, which has not subscribed to a topic yet. \
-                 Start a member first, or use `meridian queue create STREAM {name}`. Cause: {}",
-                error.message
-            );
-            error
-        });
-        queues.push(first?);
+    if is_new || preset.is_some() {
+        let mut preset = preset.unwrap_or_default();
+        wanted.write(&mut preset);
+        let result = store_preset(caller, &name, preset).await;
+        let reason = result.as_ref().err().map(|error| error.reason);
+        let (is_denied, has_old_nodes) =
+            (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
+        let result = if is_new && has_old_nodes || may_use_placeholder && is_denied {
+            first_queue(caller).await.map(|placeholder| queues.push(placeholder))
+        } else if is_denied && !queues.is_empty() {
+            // The client can still change its own queues.
+            Ok(())
+        } else {
+            result
+        };
+        result.map_err(|mut error| {
+            if is_new {
+                error.message = format!(
+                    "cannot store the settings of share group {id}, which has not subscribed to a topic yet. \
+                     Start a member first, or use `meridian queue create STREAM {name}`. Cause: {}",
+                    error.message
+                );
+            }
+            Refused::of_settings(error)
+        })?;
     }
     queues.iter_mut().for_each(|(_, settings)| wanted.write(settings));
     change_queues(caller, name.as_str(), queues).await.map_err(Refused::of_settings)
@@ -109,14 +136,14 @@ impl Wanted {
             DELETE => None,
             _ => return Err(format!("{key} is not a list: it can only be set or deleted")),
         };
-        let number = || match value.map(str::parse::<u32>) {
+        let number = |check: fn(u32, &str) -> Result<(), String>| match value.map(str::parse::<u32>) {
             None => Ok(Some(0)),
-            Some(Ok(number)) if number > 0 => Ok(Some(number)),
+            Some(Ok(number)) if number > 0 => check(number, key).map(|()| Some(number)),
             Some(_) => Err(format!("{key} must be an integer above 0")),
         };
         match key {
-            LOCK => self.lease_ms = number()?,
-            TRIES => self.max_tries = number()?,
+            LOCK => self.lease_ms = number(|ms, key| check_lease(ms.into(), key))?,
+            TRIES => self.max_tries = number(check_tries)?,
             RESET if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
             RESET => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
@@ -164,6 +191,7 @@ mod tests {
                 let group = v1::Group { queue: Some(Default::default()), ..Default::default() };
                 Ok(v1::GetGroupResponse { group: Some(group) })
             });
+            bus.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
             bus.on(move |request: v1::CheckAccessRequest| {
                 let allowed = request.permission == "consume" && request.resource == granted;
                 Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
@@ -174,12 +202,35 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_placeholder_queue_is_created_only_while_the_cluster_has_old_nodes() {
+        for has_old_nodes in [false, true] {
+            let bus = FakeBus::default();
+            bus.on(|_: v1::ListGroupsRequest| Ok(Default::default()));
+            bus.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
+            bus.on(|_: v1::CreateStreamRequest| Ok(Default::default()));
+            bus.on(|_: v1::PutQueueRequest| Ok(Default::default()));
+            bus.on(move |request: v1::PutShareGroupSettingsRequest| {
+                assert_eq!(request.settings.unwrap().lease_ms, 15_000);
+                if has_old_nodes {
+                    return Err(meridian_wire::ApiError::new(Reason::CatalogRefused, "upgrade the node"));
+                }
+                Ok(v1::PutShareGroupSettingsResponse {})
+            });
+            let changes = [(LOCK.into(), SET, Some("15000".into()))];
+            alter(&bus.caller(), "mails", &changes, false, false).await.unwrap();
+            assert_eq!(bus.called().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
+        }
+    }
+
     #[test]
     fn what_a_queue_has_is_taken_and_nothing_else() {
         let mut wanted = Wanted::default();
         let refused = [
             (RESET, "latest"),
             (LOCK, "0"),
+            (LOCK, "999"),
+            (TRIES, "1001"),
             (TRIES, "many"),
             (ISOLATION, "read_uncommitted"),
             ("other", "x"),

@@ -1,7 +1,8 @@
 //! The settings of a share group's queues, for whoever configures the group.
 //!
-//! A queue is of a stream, and a group's configuration names none. So what is set before there is any waits in a queue of [`PRESETS`], and
-//! the group's new queues begin with that.
+//! A queue belongs to a stream, but a group's configuration names none. Settings that are made before the group has a queue are therefore
+//! stored in the catalog as its *preset*, with which its new queues start. Below feature level 13 the preset is a placeholder queue of
+//! [`PRESETS`]. Such a queue is still read and updated after an upgrade.
 
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
@@ -48,6 +49,37 @@ pub(crate) async fn change_queues<C: Caller>(
     Ok(())
 }
 
+/// Returns the group's preset in the catalog, if it has one.
+///
+/// # Errors
+/// The errors of `ListShareGroupSettings`.
+pub(crate) async fn stored_preset<C: Caller>(
+    caller: &C,
+    name: &StreamName,
+) -> Result<Option<v1::QueueSettings>, ApiError> {
+    let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: name.to_string() };
+    let stored = caller.call(request).await?.settings.pop();
+    Ok(stored.map(|row| v1::QueueSettings {
+        lease_ms: row.lease_ms,
+        max_tries: row.max_tries,
+        ..Default::default()
+    }))
+}
+
+/// Replaces the group's preset in the catalog.
+///
+/// # Errors
+/// The errors of `PutShareGroupSettings`.
+pub(crate) async fn store_preset<C: Caller>(
+    caller: &C,
+    name: &StreamName,
+    preset: v1::QueueSettings,
+) -> Result<(), ApiError> {
+    let v1::QueueSettings { lease_ms, max_tries, .. } = preset;
+    let settings = Some(v1::ShareGroupSettings { group: name.to_string(), lease_ms, max_tries });
+    caller.call(v1::PutShareGroupSettingsRequest { tenant: String::new(), settings }).await.map(drop)
+}
+
 /// The queue that keeps the settings of a group without any, for [`change_queues`]. Its stream is made if it is not there.
 ///
 /// # Errors
@@ -70,8 +102,9 @@ pub(super) async fn preset<C: Caller>(
     caller: &C,
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
-    if caller.known(PRESETS).is_none() {
-        return Ok(None);
+    let stored = stored_preset(caller, name).await?;
+    if stored.is_some() || caller.known(PRESETS).is_none() {
+        return Ok(stored);
     }
     let kept = match queue(caller, PRESETS, name).await {
         Ok(kept) => kept.and_then(|kept| kept.queue),

@@ -1,0 +1,41 @@
+//! Serves the RPCs that store and list the settings of Kafka share groups.
+
+use meridian_coordination::queue_settings::{check_lease, check_tries};
+use meridian_gateway::Gateway;
+use meridian_metadata::catalog::{Change, SHARE_GROUP_SETTINGS};
+use meridian_types::StreamName;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::refusals::invalid;
+
+/// Serves `PutShareGroupSettings`.
+pub(crate) async fn put_settings(
+    gateway: &Gateway,
+    request: v1::PutShareGroupSettingsRequest,
+) -> Result<v1::PutShareGroupSettingsResponse, ApiError> {
+    let tenant = gateway.admit(&request.tenant)?.tenant;
+    let settings = request.settings.unwrap_or_default();
+    StreamName::new(settings.group.as_str())
+        .map_err(|error| ApiError::new(Reason::BadName, format!("invalid group name: {error}")))?;
+    if settings.lease_ms != 0 {
+        check_lease(settings.lease_ms, "lease_ms").map_err(invalid)?;
+    }
+    check_tries(settings.max_tries, "max_tries").map_err(invalid)?;
+    gateway.raise_feature_level(SHARE_GROUP_SETTINGS).await?;
+    let row = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
+    gateway.commit_change(Change::PutShareGroup(row)).await?;
+    Ok(v1::PutShareGroupSettingsResponse {})
+}
+
+/// Serves `ListShareGroupSettings`.
+pub(crate) fn list_settings(
+    gateway: &Gateway,
+    request: &v1::ListShareGroupSettingsRequest,
+) -> Result<v1::ListShareGroupSettingsResponse, ApiError> {
+    let tenant = gateway.admit(&request.tenant)?.tenant;
+    let catalog = gateway.catalog().state();
+    let rows = catalog.share_groups().of_tenant(tenant);
+    let settings =
+        rows.filter(|row| request.group.is_empty() || row.group == request.group).cloned().collect();
+    Ok(v1::ListShareGroupSettingsResponse { settings })
+}

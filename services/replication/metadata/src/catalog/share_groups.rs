@@ -1,0 +1,63 @@
+//! Stores the settings with which Kafka share groups create their queues.
+
+use std::collections::BTreeMap;
+
+use meridian_types::TenantId;
+use meridian_wire::v1;
+use rpds::RedBlackTreeMapSync;
+
+use super::refusal::{Refusal, malformed};
+
+/// The most share groups with settings in one tenant. All of them fit in one response.
+const MAX_GROUPS: usize = 10_000;
+
+/// The settings of share groups, by tenant and group name. A tenant without settings has no entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShareGroups(RedBlackTreeMapSync<TenantId, BTreeMap<String, v1::ShareGroupSettings>>);
+
+impl ShareGroups {
+    /// Returns the settings of a tenant's groups, sorted by name.
+    pub fn of_tenant(&self, tenant: TenantId) -> impl Iterator<Item = &v1::ShareGroupSettings> {
+        self.0.get(&tenant).into_iter().flat_map(BTreeMap::values)
+    }
+
+    /// Replaces the settings of a group, or deletes them if all values are 0.
+    pub(super) fn put(&mut self, row: v1::CatalogShareGroup) -> Result<(), Refusal> {
+        let (tenant, settings) = (TenantId(row.tenant_id), row.settings.unwrap_or_default());
+        if !self.0.contains_key(&tenant) {
+            self.0.insert_mut(tenant, BTreeMap::new());
+        }
+        let groups = self.0.get_mut(&tenant).expect("the entry was just inserted");
+        groups.remove(&settings.group);
+        if settings.lease_ms > 0 || settings.max_tries > 0 {
+            if groups.len() >= MAX_GROUPS {
+                return Err(malformed(format!(
+                    "cannot store the settings of share group {}: the tenant already has settings for {MAX_GROUPS} \
+                     groups; delete those of unused groups",
+                    settings.group
+                )));
+            }
+            groups.insert(settings.group.clone(), settings);
+        }
+        if groups.is_empty() {
+            self.remove_tenant(tenant);
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_tenant(&mut self, tenant: TenantId) {
+        self.0.remove_mut(&tenant);
+    }
+
+    pub(super) fn to_wire(&self) -> Vec<v1::CatalogShareGroup> {
+        let rows = self
+            .0
+            .iter()
+            .flat_map(|(tenant, groups)| groups.values().map(move |settings| (tenant.0, settings)));
+        rows.map(|(tenant_id, settings)| v1::CatalogShareGroup {
+            tenant_id,
+            settings: Some(settings.clone()),
+        })
+        .collect()
+    }
+}

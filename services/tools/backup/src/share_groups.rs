@@ -1,0 +1,46 @@
+//! Backs up and restores the stored settings of a tenant's Kafka share groups.
+
+use std::collections::BTreeMap;
+
+use meridian_sdk::{Admin, SdkError, v1};
+use serde::{Deserialize, Serialize};
+
+/// The settings of one tenant's share groups, by group name.
+pub(crate) type ShareGroups = BTreeMap<String, ShareGroupEntry>;
+
+/// See [`v1::ShareGroupSettings`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShareGroupEntry {
+    lease_ms: u64,
+    max_tries: u32,
+}
+
+/// Reads the settings of the client's tenant. Nodes of older releases have none.
+pub(crate) async fn read(admin: &Admin) -> Result<ShareGroups, SdkError> {
+    let rows = match admin.list_share_group_settings().await {
+        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
+        rows => rows?,
+    };
+    let entry = |v1::ShareGroupSettings { group, lease_ms, max_tries }| {
+        (group, ShareGroupEntry { lease_ms, max_tries })
+    };
+    Ok(rows.into_iter().map(entry).collect())
+}
+
+/// Stores the settings of the groups that have none. Returns a message for each group that the cluster rejects.
+pub(crate) async fn restore(admin: &Admin, groups: &ShareGroups) -> Result<Vec<String>, SdkError> {
+    let (existing, mut rejections) = (read(admin).await?, Vec::new());
+    for (group, entry) in groups.iter().filter(|(group, _)| !existing.contains_key(*group)) {
+        let ShareGroupEntry { lease_ms, max_tries } = *entry;
+        match admin
+            .put_share_group_settings(v1::ShareGroupSettings { group: group.clone(), lease_ms, max_tries })
+            .await
+        {
+            Err(SdkError::Refused(reason)) => {
+                rejections.push(format!("cannot restore the settings of share group {group}: {reason}"));
+            }
+            result => result?,
+        }
+    }
+    Ok(rejections)
+}

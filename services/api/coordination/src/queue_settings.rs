@@ -34,6 +34,14 @@ pub fn check_lease(millis: u64, what: &str) -> Result<(), String> {
     Err(format!("invalid value {millis} for {what}: expected {least} to {most} (1 s to 12 h)"))
 }
 
+/// Validates the maximum number of delivery attempts. `name` is the setting that the error names.
+pub fn check_tries(tries: u32, name: &str) -> Result<(), String> {
+    if tries <= TRIES_MOST {
+        return Ok(());
+    }
+    Err(format!("invalid value {tries} for {name}: expected at most {TRIES_MOST}"))
+}
+
 /// How long an event may wait before it is tried, in milliseconds.
 pub fn check_wait(millis: u64, what: &str) -> Result<(), String> {
     if millis <= WAIT_MOST {
@@ -68,12 +76,7 @@ pub fn complete(
     if settings.max_tries == 0 {
         settings.max_tries = TRIES_DEFAULT;
     }
-    if settings.max_tries > TRIES_MOST {
-        return Err(format!(
-            "invalid value {} for max_tries: expected at most {TRIES_MOST}",
-            settings.max_tries
-        ));
-    }
+    check_tries(settings.max_tries, "max_tries")?;
     settings.retry_after_ms = or(settings.retry_after_ms, RETRY_DEFAULT);
     check_wait(settings.retry_after_ms, "retry_after_ms")?;
     check_wait(settings.delay_ms, "delay_ms")?;

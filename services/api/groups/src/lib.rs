@@ -17,5 +17,6 @@ pub mod queue;
 pub mod queue_service;
 pub mod refusals;
 pub mod runtime;
+mod share_groups;
 pub mod transaction_log;
 pub mod transactions;

@@ -258,6 +258,22 @@ impl v1::queue_service_server::QueueService for Queues {
         self.0.gateway().answer(self.hear(request.into_inner()).await)
     }
 
+    async fn put_share_group_settings(
+        &self,
+        request: Request<v1::PutShareGroupSettingsRequest>,
+    ) -> Result<Response<v1::PutShareGroupSettingsResponse>, Status> {
+        let gateway = self.0.gateway();
+        gateway.answer(crate::share_groups::put_settings(gateway, request.into_inner()).await)
+    }
+
+    async fn list_share_group_settings(
+        &self,
+        request: Request<v1::ListShareGroupSettingsRequest>,
+    ) -> Result<Response<v1::ListShareGroupSettingsResponse>, Status> {
+        let gateway = self.0.gateway();
+        gateway.answer(crate::share_groups::list_settings(gateway, request.get_ref()))
+    }
+
     async fn get_queued_event(
         &self,
         request: Request<v1::GetQueuedEventRequest>,

@@ -132,6 +132,8 @@ async fn every_change_is_recorded_before_it_is_made_and_after() {
     let _ = owner.does("GroupService/DeleteGroup", deleted).await;
     let put = v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.does("QueueService/PutQueue", put).await;
+    let _ =
+        owner.does("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default()).await;
     let jobs = v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.does("BackupService/RestoreQueue", jobs).await;
     let numbers = v1::RestoreInvoiceNumbersRequest::default();

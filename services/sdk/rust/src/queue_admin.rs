@@ -130,6 +130,26 @@ impl Admin {
         Ok(self.client().call(timeout, call).await?.value)
     }
 
+    /// Stores the settings with which a Kafka share group creates its queues, or deletes them if all values are 0.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn put_share_group_settings(&self, settings: v1::ShareGroupSettings) -> Result<(), SdkError> {
+        let tenant = self.client().tenant().await?.into();
+        let request = v1::PutShareGroupSettingsRequest { tenant, settings: Some(settings) };
+        crate::calls::one!(self.ask_queues, put_share_group_settings, request).map(drop)
+    }
+
+    /// Lists the stored settings of the tenant's Kafka share groups.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn list_share_group_settings(&self) -> Result<Vec<v1::ShareGroupSettings>, SdkError> {
+        let tenant = self.client().tenant().await?.into();
+        let request = v1::ListShareGroupSettingsRequest { tenant, group: String::new() };
+        Ok(crate::calls::one!(self.ask_queues, list_share_group_settings, request)?.value.settings)
+    }
+
     async fn ask_queues<T, F>(&self, call: impl Fn(Queues) -> F) -> Result<Answer<T>, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -10,6 +10,7 @@ use meridian_types::StreamId;
 
 use crate::BackupError;
 use crate::manifest::{Access, Manifest, StreamEntry};
+use crate::share_groups::ShareGroups;
 use crate::terms::Terms;
 
 /// See the module.
@@ -23,6 +24,8 @@ pub(crate) struct Before {
     pub access: Option<(Access, u64)>,
     /// Its organisations, quotas, budgets and rate cards.
     pub terms: Option<Terms>,
+    /// The settings of its share groups, by tenant.
+    pub share_groups: BTreeMap<String, ShareGroups>,
     /// Its streams.
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
@@ -37,6 +40,7 @@ impl Before {
             tenants: last.tenants,
             access: last.access.map(|access| (access, access_as_of)),
             terms: last.terms,
+            share_groups: last.share_groups,
             streams: last.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
         }
     }

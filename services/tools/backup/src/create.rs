@@ -30,7 +30,8 @@ const OPEN: &str = "the events are blocked by an open transaction; back up again
 const UNFILLED: &str = "cannot create an incremental backup: events that an earlier backup missed are now available, but adding \
  them would lose events that the cluster has since deleted. Run `meridian backup create --full`, and \
  keep the earlier backups";
-const UNCHECKED: &str = "cannot check whether the events that an earlier backup missed are now available; run the command again";
+const UNCHECKED: &str =
+    "cannot check whether the events that an earlier backup missed are now available; run the command again";
 
 /// What came of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,9 +96,12 @@ pub async fn create(
     let terms = Box::pin(Terms::read(client, patience, before.number, before.terms.take())).await?;
     let mut tenants: BTreeSet<String> = tenants(client).await?.into_iter().collect();
     let mut rows = Vec::new();
+    // A tenant that these credentials cannot see keeps the settings of the previous backup.
+    let mut share_groups = std::mem::take(&mut before.share_groups);
     for tenant in &tenants {
         let client = of_tenant(client, tenant, patience)?;
         let streams = client.admin().list_streams().await?;
+        share_groups.insert(tenant.clone(), Box::pin(crate::share_groups::read(&client.admin())).await?);
         rows.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
     }
     let system = of_tenant(client, TenantName::system().as_str(), patience)?;
@@ -127,6 +131,8 @@ pub async fn create(
         // Grants are for them.
         tenants.extend(std::mem::take(&mut before.tenants));
     }
+
+    share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
 
     let mut made = Created { number, cluster: topology.cluster_uuid.clone(), ..Created::default() };
     let of_streams = rows.len();
@@ -234,6 +240,7 @@ pub async fn create(
         access,
         access_as_of,
         terms,
+        share_groups,
         streams,
     };
     archive.seal(&manifest).await?;

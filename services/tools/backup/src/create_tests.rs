@@ -58,6 +58,7 @@ fn backup(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
         access: None,
         access_as_of: None,
         terms: None,
+        share_groups: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
     }
 }

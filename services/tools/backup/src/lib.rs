@@ -33,6 +33,7 @@ mod progress;
 mod prune;
 mod restore;
 mod s3;
+mod share_groups;
 mod terms;
 mod usage;
 mod verify;

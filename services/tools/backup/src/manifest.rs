@@ -13,6 +13,7 @@ use serde_json::value::RawValue;
 
 use crate::EventsOf;
 use crate::pack::{Lack, LaneName, Positions, Reached};
+use crate::share_groups::ShareGroups;
 use crate::terms::Terms;
 
 /// Of everything that is written. A newer one is refused.
@@ -41,6 +42,9 @@ pub(crate) struct Manifest {
     /// None: the cluster has none, or an earlier release wrote it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terms: Option<Terms>,
+    /// By tenant. A tenant without share group settings has no entry.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub share_groups: BTreeMap<String, ShareGroups>,
     pub streams: Vec<StreamEntry>,
 }
 
@@ -350,6 +354,7 @@ mod tests {
             access: Some(Access::default()),
             access_as_of: None,
             terms: None,
+            share_groups: BTreeMap::new(),
             streams: vec![stream],
         }
     }

@@ -267,6 +267,7 @@ fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), B
         ));
     }
     manifest.tenants.retain(|tenant| is_whose(tenant));
+    manifest.share_groups.retain(|tenant, _| is_whose(tenant));
     if let Some(name) = &wanted.stream {
         let tenants: Vec<&str> =
             manifest.streams.iter().filter(|entry| is_it(entry)).map(|entry| entry.tenant.as_str()).collect();
@@ -288,6 +289,7 @@ fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), B
         // Rights and names are for all of a tenant. Those that were taken away since do not come back unasked.
         manifest.access = None;
         manifest.terms = None;
+        manifest.share_groups.clear();
     }
     if let Some(tenant) = &wanted.tenant {
         manifest.terms = manifest.terms.take().map(|terms| terms.of_tenant(tenant));
@@ -600,6 +602,7 @@ pub async fn restore(
     for tenant in &plan.manifest.tenants {
         let is_needed = plan.manifest.access.is_some()
             || in_terms.contains(tenant)
+            || plan.manifest.share_groups.contains_key(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
         if is_needed && !existing.contains(tenant) {
             admin.create_tenant(tenant).await?;
@@ -681,6 +684,10 @@ pub async fn restore(
     // Last, so that no quota holds the events back, and a cluster that meters nothing yet does not bill them again.
     if let Some(terms) = &plan.manifest.terms {
         restored.refused = Box::pin(terms.put(&admin)).await?;
+    }
+    for (tenant, groups) in &plan.manifest.share_groups {
+        let admin = of_tenant(client, tenant, patience)?.admin();
+        restored.refused.extend(Box::pin(crate::share_groups::restore(&admin, groups)).await?);
     }
     if let Some(usage) = &plan.usage {
         let mut history = InvoiceHistory::default();

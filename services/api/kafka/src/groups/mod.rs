@@ -26,7 +26,7 @@ pub(crate) use remove::{delete_groups, offset_delete};
 pub(crate) use share::{
     alter_share_group_offsets, change_queues, delete_share_group_offsets, describe_share_group_offsets,
     first_queue, settings_of_queues, share_acknowledge, share_fetch, share_group_describe,
-    share_group_heartbeat,
+    share_group_heartbeat, store_preset, stored_preset,
 };
 pub(crate) use transactional::txn_offset_commit;
 

@@ -141,6 +141,7 @@ impl Catalog {
         self.tenants.remove_mut(&id);
         self.tenant_names.remove_mut(name);
         self.access.remove_tenant(name);
+        self.share_groups.remove_tenant(id);
         self.billing.drop_tenant_quota(id);
         self.billing.forget_member(id, at);
         self.billing.note_tenant(&TenantRow { id, name: name.clone() }, Life::Ends, at);

@@ -37,6 +37,7 @@ fn level_of(change: &Change) -> u32 {
         | Change::UpdateStream(UpdateStream { settings, .. }) => settings.level(),
         Change::TrimStream(_) => DROPS,
         Change::NoteTrimTimes(_) => super::TRIM_TIMES,
+        Change::PutShareGroup(_) => super::SHARE_GROUP_SETTINGS,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)
@@ -113,6 +114,10 @@ impl Catalog {
             Change::DeleteStream(id) => self.delete_stream(id, at),
             Change::TrimStream(before) => self.trim_stream(&before),
             Change::NoteTrimTimes(times) => self.note_trim_times(times),
+            Change::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
+                Err(refuse(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
+            }
+            Change::PutShareGroup(row) => self.share_groups.put(row).map(|()| Outcome::ShareGroupStored),
             Change::SettleDeletion(settle) => settle_deletion(self, settle),
             Change::RegisterNode(node) => self.register_node(node),
             Change::RemoveNode(id) => self.remove_node(id),

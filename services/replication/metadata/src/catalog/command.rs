@@ -60,6 +60,8 @@ pub enum Change {
     TrimStream(Cursor),
     /// Record when the newest events were stored that a trim is about to drop.
     NoteTrimTimes(TrimTimes),
+    /// Store or delete the settings of a share group.
+    PutShareGroup(v1::CatalogShareGroup),
     /// Add a node, or change a known node's addresses and feature level.
     RegisterNode(NodeRow),
     /// Forget a node that no shard needs any more. Its id and its disk are refused for ever.

@@ -43,6 +43,7 @@ impl From<&Command> for v1::CatalogCommand {
                 expected_version: update.expected_version.unwrap_or(0),
             }),
             Change::NoteTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
+            Change::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
             Change::TrimStream(before) => {
                 WireChange::TrimStream(v1::CatalogTrimStream { before: before.to_bytes().into() })
             }
@@ -102,6 +103,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }),
             WireChange::TrimStream(trim) => Change::TrimStream(cursor(&trim.before)?),
             WireChange::NoteTrimTimes(times) => Change::NoteTrimTimes(times.try_into()?),
+            WireChange::PutShareGroup(row) => Change::PutShareGroup(row),
             WireChange::DeleteStream(delete) => Change::DeleteStream(StreamId(delete.stream_id)),
             WireChange::RegisterNode(register) => Change::RegisterNode(
                 register.node.ok_or_else(|| malformed("the registration contains no node"))?.try_into()?,
@@ -397,6 +399,7 @@ impl From<&Outcome> for v1::CatalogReply {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
             Outcome::AuditNoted => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
+            Outcome::ShareGroupStored => WireReply::ShareGroupStored(v1::CatalogShareGroupStored {}),
             &Outcome::BillingChanged { changed, revision, first_number } => {
                 WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number })
             }
@@ -451,6 +454,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> 
         WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditNoted,
+        WireReply::ShareGroupStored(_) => Outcome::ShareGroupStored,
         WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number }) => {
             Outcome::BillingChanged { changed, revision, first_number }
         }

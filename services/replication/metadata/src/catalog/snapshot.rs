@@ -50,6 +50,7 @@ impl Catalog {
                 .collect(),
             trimmed: self.trimmed.values().map(|before| before.to_bytes().into()).collect(),
             trim_times: self.trim_times.values().map(|times| times.as_ref().into()).collect(),
+            share_groups: self.share_groups.to_wire(),
             billing: billing::store(&self.billing),
             ..v1::CatalogState::default()
         };
@@ -122,6 +123,9 @@ impl Catalog {
         for times in state.trim_times {
             let times = super::trim_times::TrimTimes::try_from(times).map_err(refused)?;
             catalog.trim_times.insert_mut(times.stream, Arc::new(times));
+        }
+        for row in state.share_groups {
+            catalog.share_groups.put(row).map_err(refused)?;
         }
         for waiting in state.audit_waiting {
             catalog.audit_waiting.insert_mut(waiting.number, waiting.event);

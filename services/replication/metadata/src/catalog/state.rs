@@ -17,6 +17,7 @@ use super::billing::Billing;
 use super::command::RequestId;
 use super::reply::Outcome;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
+use super::share_groups::ShareGroups;
 use super::trim_times::TrimTimes;
 
 /// How many of the last commands are remembered, so that one proposed again is answered and not repeated. A proposer
@@ -45,6 +46,7 @@ pub struct Catalog {
     /// Events of the audit stream that no region has published yet, by number.
     pub(crate) audit_waiting: RedBlackTreeMapSync<u64, Bytes>,
     pub(crate) billing: Billing,
+    pub(crate) share_groups: ShareGroups,
     /// How many the streams of each tenant have together.
     pub(crate) partitions: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream: u64,
@@ -67,6 +69,11 @@ pub(crate) struct Answered {
 }
 
 impl Catalog {
+    /// The stored settings of Kafka share groups.
+    pub fn share_groups(&self) -> &ShareGroups {
+        &self.share_groups
+    }
+
     /// The cluster, once it is founded.
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.founded.map(|founded| founded.cluster)

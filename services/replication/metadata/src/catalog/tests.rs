@@ -657,3 +657,33 @@ fn a_node_comes_in_the_place_of_one_other_of_its_region() {
     catalog.apply(at(9, new(9, 1))).unwrap();
     assert_eq!(code(&mut catalog, new(8, 1)), RefusalCode::NodeRemoved);
 }
+
+#[test]
+fn share_group_settings_survive_a_snapshot_and_are_deleted_with_their_tenant() {
+    let mut catalog = founded();
+    let put = |catalog: &mut Catalog, tenant_id, lease_ms| {
+        let settings =
+            Some(meridian_wire::v1::ShareGroupSettings { group: "mails".into(), lease_ms, max_tries: 0 });
+        let change = Change::PutShareGroup(meridian_wire::v1::CatalogShareGroup { tenant_id, settings });
+        reply_from_bytes(&Machine::apply(catalog, &at(5, change).to_bytes()).unwrap()).unwrap()
+    };
+    let leases = |catalog: &Catalog, tenant| -> Vec<u64> {
+        catalog.share_groups().of_tenant(TenantId(tenant)).map(|settings| settings.lease_ms).collect()
+    };
+    catalog.feature_level = 12;
+    assert_eq!(code(put(&mut catalog, TenantId::DEFAULT.0, 1000)), RefusalCode::FeatureLevel);
+    catalog.feature_level = 13;
+    assert_eq!(code(put(&mut catalog, 77, 1000)), RefusalCode::TenantNotFound);
+
+    let name = TenantName::new("shop").unwrap();
+    catalog.apply(at(5, Change::ChangeAccess(AccessChange::CreateTenant(name.clone())))).unwrap();
+    let (shop, default) = (catalog.tenant_named(&name).unwrap().id.0, TenantId::DEFAULT.0);
+    put(&mut catalog, default, 1000).unwrap();
+    put(&mut catalog, shop, 2000).unwrap();
+    assert_eq!((leases(&catalog, default), leases(&catalog, shop)), (vec![1000], vec![2000]));
+    assert_eq!(Catalog::from_bytes(&catalog.to_bytes()).unwrap(), catalog);
+
+    put(&mut catalog, default, 0).unwrap();
+    catalog.apply(at(6, Change::ChangeAccess(AccessChange::DeleteTenant(name)))).unwrap();
+    assert_eq!(catalog.share_groups, Default::default());
+}

@@ -20,7 +20,7 @@ pub(crate) use membership::{share_group_describe, share_group_heartbeat};
 pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
-pub(crate) use settings::{change_queues, first_queue, settings_of_queues};
+pub(crate) use settings::{change_queues, first_queue, settings_of_queues, store_preset, stored_preset};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;

@@ -114,6 +114,7 @@ impl Rig {
             queue.lock().cursor = cursor;
             Ok(v1::ResetGroupResponse::default())
         });
+        bus.on(|_: v1::ListShareGroupSettingsRequest| Ok(v1::ListShareGroupSettingsResponse::default()));
         bus.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
         Self { bus, groups: Arc::default(), queue: kept }
     }
@@ -407,6 +408,15 @@ async fn a_queue_begins_with_what_was_set_before_it_was_there() {
     change_queues(&rig.bus.caller(), "mails", vec![(stream, set)]).await.unwrap();
     assert_eq!(beat(&rig.connect(), "mails", 0).await.error_code, 0);
     assert_eq!(queues.lock()["orders"], v1::QueueSettings { lease_ms: 15_000, ..Default::default() });
+
+    // A preset in the catalog takes precedence over the placeholder queue.
+    rig.bus.on(|request: v1::ListShareGroupSettingsRequest| {
+        let settings = vec![v1::ShareGroupSettings { group: request.group, lease_ms: 0, max_tries: 3 }];
+        Ok(v1::ListShareGroupSettingsResponse { settings })
+    });
+    let preset =
+        super::settings::preset(&rig.bus.caller(), &meridian_types::StreamName::new("mails").unwrap()).await;
+    assert_eq!(preset.unwrap(), Some(v1::QueueSettings { max_tries: 3, ..Default::default() }));
 }
 
 #[tokio::test]

@@ -70,6 +70,20 @@ impl QueueService for Face {
         Ok(Response::new(v1::SettleResponse { leases }))
     }
 
+    async fn put_share_group_settings(
+        &self,
+        _: Request<v1::PutShareGroupSettingsRequest>,
+    ) -> Result<Response<v1::PutShareGroupSettingsResponse>, Status> {
+        Err(Status::unimplemented("the fake has no share groups"))
+    }
+
+    async fn list_share_group_settings(
+        &self,
+        _: Request<v1::ListShareGroupSettingsRequest>,
+    ) -> Result<Response<v1::ListShareGroupSettingsResponse>, Status> {
+        Err(Status::unimplemented("the fake has no share groups"))
+    }
+
     async fn get_queued_event(
         &self,
         request: Request<v1::GetQueuedEventRequest>,

@@ -227,6 +227,30 @@ async fn streams_are_found_by_a_part_of_their_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn typed_settings_and_their_labels_are_the_same_setting() {
+    let node = TestNode::start().await;
+    let typed = v1::StreamSettings {
+        max_message_bytes: Some(2_000_000),
+        cleanup_policy: v1::CleanupPolicy::Compact.into(),
+        ..settings(1, "a")
+    };
+    let create = v1::CreateStreamRequest { stream: Some(named("a")), settings: Some(typed), timeout_ms: 0 };
+    let stream = node.streams().create_stream(create).await.unwrap().into_inner().stream.unwrap();
+    assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
+    assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
+
+    // A released client edits the labels of the settings that it has read.
+    let mut edited = stream.settings.unwrap();
+    assert_eq!(edited.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
+    assert_eq!(edited.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
+    let update =
+        v1::UpdateStreamRequest { stream: Some(named("a")), settings: Some(edited), ..Default::default() };
+    let stream = node.streams().update_stream(update).await.unwrap().into_inner().stream.unwrap();
+    assert_eq!(stream.effective_max_message_bytes, None);
+    assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Delete);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_protection_holds_until_an_update_turns_it_off() {
     let node = TestNode::start().await;
     let with = |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..settings(1, "a") });

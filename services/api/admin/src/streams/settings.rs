@@ -1,7 +1,8 @@
 //! The settings of a stream, as somebody asks for them. Pure.
 
 use meridian_metadata::catalog::{Catalog, StreamSettings};
-use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS, message_bytes};
+use meridian_types::limits::PARTITIONS;
+use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting};
 use meridian_types::stall_setting::{SKIP_STALLED_LABEL, SKIP_STALLED_MIN_MS, skip_stalled_after};
 use meridian_types::{RegionName, listed};
 use meridian_wire::{ApiError, Reason, v1};
@@ -25,7 +26,8 @@ fn checked(
     settings: Option<v1::StreamSettings>,
     regions: &[&RegionName],
 ) -> Result<StreamSettings, ApiError> {
-    let settings = settings.ok_or_else(|| refused("invalid request: the `settings` field is required"))?;
+    let mut settings =
+        settings.ok_or_else(|| refused("invalid request: the `settings` field is required"))?;
     if settings.partitions == 0 || settings.partitions > PARTITIONS {
         return Err(ApiError::new(
             Reason::BadPartitionCount,
@@ -60,14 +62,8 @@ fn checked(
         );
         return Err(refused(message));
     }
-    if let Some(value) = settings.labels.get(MESSAGE_BYTES_LABEL)
-        && message_bytes(&settings.labels).is_none()
-    {
-        return Err(refused(format!(
-            "invalid value {value:?} for label {MESSAGE_BYTES_LABEL}: expected a number of bytes, such \
-             as 5242880 for 5 MiB"
-        )));
-    }
+    store_as_labels(&mut settings)?;
+    MaxMessageBytes::validate(&settings.labels).map_err(refused)?;
     if let Some(value) = settings.labels.get(SKIP_STALLED_LABEL)
         && skip_stalled_after(&settings.labels).is_none()
     {
@@ -77,6 +73,28 @@ fn checked(
         )));
     }
     Ok(settings.try_into()?)
+}
+
+/// Writes the input-only fields to their labels. Responses omit these fields, so a client that reads the settings, edits a label and writes
+/// them back never overrides its edit.
+fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
+    if let Some(bytes) = settings.max_message_bytes {
+        MaxMessageBytes(bytes).set(&mut settings.labels);
+    }
+    let (compact, delete) = match v1::CleanupPolicy::try_from(settings.cleanup_policy) {
+        Ok(v1::CleanupPolicy::Unspecified) => return Ok(()),
+        Ok(v1::CleanupPolicy::Delete) => (false, true),
+        Ok(v1::CleanupPolicy::Compact) => (true, false),
+        Ok(v1::CleanupPolicy::CompactDelete) => (true, true),
+        Err(_) => {
+            let value = settings.cleanup_policy;
+            return Err(refused(format!(
+                "invalid value {value} for cleanup_policy: expected DELETE, COMPACT or COMPACT_DELETE"
+            )));
+        }
+    };
+    CleanupPolicy { compact, delete }.set(&mut settings.labels);
+    Ok(())
 }
 
 fn check_bounds(ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
@@ -151,7 +169,7 @@ mod tests {
     #[test]
     fn the_size_of_events_is_a_number_of_bytes() {
         let with = |value: &str| {
-            let labels = [(MESSAGE_BYTES_LABEL.to_owned(), value.to_owned())].into();
+            let labels = [(MaxMessageBytes::LABEL.to_owned(), value.to_owned())].into();
             checked(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
         };
         assert!(with("10485760").is_ok());

@@ -1,14 +1,25 @@
 //! Converts a catalog row to the API's `Stream` message.
 
 use meridian_metadata::catalog::StreamRow;
+use meridian_types::limits::message_bytes;
+use meridian_types::settings::CleanupPolicy;
 use meridian_wire::v1;
 
 pub(crate) fn message(tenant: &str, row: &StreamRow) -> v1::Stream {
+    let settings = &row.settings;
+    let has_retention = settings.retention_ms.or(settings.retention_bytes).is_some();
+    let policy = match CleanupPolicy::effective(&settings.labels, has_retention) {
+        CleanupPolicy { compact: false, .. } => v1::CleanupPolicy::Delete,
+        CleanupPolicy { delete: false, .. } => v1::CleanupPolicy::Compact,
+        _ => v1::CleanupPolicy::CompactDelete,
+    };
     v1::Stream {
         id: row.id.0,
         name: Some(v1::StreamRef { tenant: tenant.to_owned(), stream: row.name.to_string() }),
-        settings: Some((&row.settings).into()),
+        settings: Some(settings.into()),
         created_at_ms: row.created_at.0,
         version: row.version,
+        effective_max_message_bytes: message_bytes(&settings.labels).map(|bytes| bytes as u64),
+        effective_cleanup_policy: policy.into(),
     }
 }

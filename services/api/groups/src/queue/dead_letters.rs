@@ -13,7 +13,8 @@ use meridian_coordination::queue::redrive::{Driven, Next, Part};
 use meridian_metadata::catalog::{
     Change, CreateStream, Outcome, REDRIVE_FROM_LETTERS, StreamRow, StreamSettings,
 };
-use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, MESSAGE_BYTES_LABEL};
+use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
+use meridian_types::settings::{MaxMessageBytes, Setting};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -170,15 +171,11 @@ impl Desk {
         let largest = self
             .own_stream()
             .map(|row| limits_of(self.manager.gateway(), &row, Sender::Client(None)).event_bytes);
-        let label = largest
-            .filter(|bytes| *bytes > EVENT_BYTES)
-            .map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.to_string()));
-        let settings = StreamSettings {
-            partitions: 1,
-            retention_ms: u64::try_from(KEPT_FOR.as_millis()).ok(),
-            labels: label.into_iter().collect(),
-            ..StreamSettings::default()
-        };
+        let retention_ms = u64::try_from(KEPT_FOR.as_millis()).ok();
+        let mut settings = StreamSettings { partitions: 1, retention_ms, ..StreamSettings::default() };
+        if let Some(bytes) = largest.filter(|bytes| *bytes > EVENT_BYTES) {
+            MaxMessageBytes(bytes as u64).set(&mut settings.labels);
+        }
         let change = Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings });
         // The queue outlives the call that loaded it, so that call's deadline does not apply.
         let manager = self.manager.with_gateway(self.manager.gateway().clone().with_deadline(None));

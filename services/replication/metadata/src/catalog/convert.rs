@@ -198,6 +198,8 @@ impl From<&StreamSettings> for v1::StreamSettings {
                 .collect(),
             min_regions: settings.min_regions,
             deletion_protection: settings.deletion_protection.then_some(true),
+            // The input-only fields are stored as labels.
+            ..Self::default()
         }
     }
 }

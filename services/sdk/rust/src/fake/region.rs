@@ -155,6 +155,7 @@ impl State {
             settings: Some(settings),
             created_at_ms: now,
             version: 1,
+            ..v1::Stream::default()
         };
         self.streams.insert(name(of), Stream::new(row.clone()));
         Ok((row, true))

@@ -22,6 +22,7 @@ use crate::support::*;
 mod order;
 mod regions;
 mod retention;
+mod share_groups;
 mod teams;
 
 const PATIENT: u64 = 20_000;

@@ -37,7 +37,7 @@ fn level_of(change: &Change) -> u32 {
         | Change::UpdateStream(UpdateStream { settings, .. }) => settings.level(),
         Change::TrimStream(_) => DROPS,
         Change::NoteTrimTimes(_) => super::TRIM_TIMES,
-        Change::PutShareGroup(_) => super::SHARE_GROUP_SETTINGS,
+        Change::PutShareGroup(_) => super::GROUP_SCOPE_CHANGES,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)

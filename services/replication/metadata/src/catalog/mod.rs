@@ -122,9 +122,6 @@ pub const DELETION_PROTECTION: u32 = 13;
 /// From this feature level on a node can take the addresses of a node that is being replaced.
 pub const ADDRESS_REUSE: u32 = 13;
 
-/// From this feature level on the catalog stores the settings of share groups.
-pub const SHARE_GROUP_SETTINGS: u32 = 13;
-
 /// The largest command of billing, in bytes: an invoice for thousands of tenants is one.
 pub const BILLING_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 

@@ -2,7 +2,7 @@
 
 use meridian_coordination::queue_settings::{check_lease, check_tries};
 use meridian_gateway::Gateway;
-use meridian_metadata::catalog::{Change, GROUP_SCOPE_CHANGES};
+use meridian_metadata::catalog::{Change, GROUP_SCOPE_CHANGES, Outcome};
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -23,8 +23,8 @@ pub(crate) async fn put_settings(
     check_tries(settings.max_tries, "max_tries").map_err(invalid)?;
     gateway.raise_feature_level(GROUP_SCOPE_CHANGES).await?;
     let row = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
-    gateway.commit_change(Change::PutShareGroup(row)).await?;
-    Ok(v1::PutShareGroupSettingsResponse {})
+    let outcome = gateway.commit_change(Change::PutShareGroup(row)).await?;
+    Ok(v1::PutShareGroupSettingsResponse { changed: outcome == Outcome::ShareGroupStored(true) })
 }
 
 /// Serves `ListShareGroupSettings`.

@@ -215,7 +215,7 @@ mod tests {
                 if has_old_nodes {
                     return Err(meridian_wire::ApiError::new(Reason::CatalogRefused, "upgrade the node"));
                 }
-                Ok(v1::PutShareGroupSettingsResponse {})
+                Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });
             let changes = [(LOCK.into(), SET, Some("15000".into()))];
             alter(&bus.caller(), "mails", &changes, false, false).await.unwrap();

@@ -8,7 +8,11 @@ async fn settings_are_validated_stored_and_deleted() {
     let put = async |group: &str, lease_ms| {
         let settings = Some(v1::ShareGroupSettings { group: group.into(), lease_ms, max_tries: 0 });
         let request = v1::PutShareGroupSettingsRequest { tenant: String::new(), settings };
-        queues(&node).put_share_group_settings(request).await.map(drop).map_err(refusal)
+        queues(&node)
+            .put_share_group_settings(request)
+            .await
+            .map(|response| response.get_ref().changed)
+            .map_err(refusal)
     };
     let leases = async |group: &str| {
         let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: group.into() };
@@ -17,7 +21,8 @@ async fn settings_are_validated_stored_and_deleted() {
     };
     assert_eq!(put("mails", 999).await.unwrap_err().reason, Reason::InvalidArgument);
     assert_eq!(put("", 1000).await.unwrap_err().reason, Reason::BadName);
-    put("mails", 2000).await.unwrap();
+    assert!(put("mails", 2000).await.unwrap());
+    assert!(!put("mails", 2000).await.unwrap(), "the settings are unchanged");
     put("bills", 1000).await.unwrap();
     assert_eq!((leases("").await, leases("mails").await), (vec![1000, 2000], vec![2000]));
     put("mails", 0).await.unwrap();

@@ -21,15 +21,16 @@ impl ShareGroups {
         self.0.get(&tenant).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Replaces the settings of a group, or deletes them if all values are 0.
-    pub(super) fn put(&mut self, row: v1::CatalogShareGroup) -> Result<(), Refusal> {
+    /// Replaces the settings of a group, or deletes them if all values are 0. Returns whether anything changed.
+    pub(super) fn put(&mut self, row: v1::CatalogShareGroup) -> Result<bool, Refusal> {
         let (tenant, settings) = (TenantId(row.tenant_id), row.settings.unwrap_or_default());
         if !self.0.contains_key(&tenant) {
             self.0.insert_mut(tenant, BTreeMap::new());
         }
         let groups = self.0.get_mut(&tenant).expect("the entry was just inserted");
-        groups.remove(&settings.group);
-        if settings.lease_ms > 0 || settings.max_tries > 0 {
+        let is_set = settings.lease_ms > 0 || settings.max_tries > 0;
+        let changed = groups.remove(&settings.group).as_ref() != is_set.then_some(&settings);
+        if is_set {
             if groups.len() >= MAX_GROUPS {
                 return Err(malformed(format!(
                     "cannot store the settings of share group {}: the tenant already has settings for {MAX_GROUPS} \
@@ -42,7 +43,7 @@ impl ShareGroups {
         if groups.is_empty() {
             self.remove_tenant(tenant);
         }
-        Ok(())
+        Ok(changed)
     }
 
     pub(super) fn remove_tenant(&mut self, tenant: TenantId) {

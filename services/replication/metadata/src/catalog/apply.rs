@@ -117,7 +117,7 @@ impl Catalog {
             Change::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
                 Err(refuse(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
             }
-            Change::PutShareGroup(row) => self.share_groups.put(row).map(|()| Outcome::ShareGroupStored),
+            Change::PutShareGroup(row) => self.share_groups.put(row).map(Outcome::ShareGroupStored),
             Change::SettleDeletion(settle) => settle_deletion(self, settle),
             Change::RegisterNode(node) => self.register_node(node),
             Change::RemoveNode(id) => self.remove_node(id),

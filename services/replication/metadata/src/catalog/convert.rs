@@ -401,7 +401,9 @@ impl From<&Outcome> for v1::CatalogReply {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
             Outcome::AuditNoted => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
-            Outcome::ShareGroupStored => WireReply::ShareGroupStored(v1::CatalogShareGroupStored {}),
+            Outcome::ShareGroupStored(changed) => {
+                WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
+            }
             &Outcome::BillingChanged { changed, revision, first_number } => {
                 WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number })
             }
@@ -456,7 +458,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> 
         WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditNoted,
-        WireReply::ShareGroupStored(_) => Outcome::ShareGroupStored,
+        WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
         WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number }) => {
             Outcome::BillingChanged { changed, revision, first_number }
         }

@@ -40,8 +40,8 @@ pub enum Outcome {
     AccessChanged(bool),
     /// The audit stream's events are kept or forgotten.
     AuditNoted,
-    /// The settings of a share group were stored or deleted.
-    ShareGroupStored,
+    /// The settings of a share group were stored or deleted. False if nothing changed.
+    ShareGroupStored(bool),
     /// What is agreed or billed is as it was asked for.
     BillingChanged {
         /// False: it was so already.

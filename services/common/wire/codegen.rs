@@ -143,6 +143,9 @@ fn summary_code(request: &MessageDescriptor, access: &Rule, audit: &Rule) -> Res
     let read = |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
     let resource = match access.text("scope").as_str() {
         "cluster" => "Cluster".to_owned(),
+        "tenant" if !audit.text("target").starts_with("{tenant}") => {
+            return Err("with the scope \"tenant\", the target must start with {tenant}".to_owned());
+        }
         "tenant" => format!("Tenant({}.clone())", read("tenant")?),
         "stream" => format!("Stream({}.clone())", read("stream")?),
         "group" => format!("Group({}.clone(), {}.clone())", read("stream")?, read("group")?),

@@ -160,9 +160,9 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// The node that looks after a group of this name: all nodes name the same one, but for moments after a change.
     fn coordinator(&self, group: &str) -> Option<NodeId>;
 
-    /// Raises the feature level that stored membership needs. Returns false if that is not possible yet.
-    fn enable_stored_membership(&self) -> impl Future<Output = bool> + Send {
-        std::future::ready(false)
+    /// Whether all nodes support stored group membership.
+    fn stores_membership(&self) -> bool {
+        false
     }
 
     /// Reads or replaces the stored members of a group of the client's tenant. The listener checks the client's permissions.

@@ -13,28 +13,17 @@ use v1::ask_group_response::Answer;
 
 use super::guest::Guest;
 
-/// Limits the wait for the catalog, so that groups keep working in a region that is cut off from it.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Limits the wait for a shard that has lost its majority.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Guest {
-    /// Raises the cluster to feature level 13. Returns false while a node is too old or the catalog is unavailable.
-    pub async fn enable_stored_membership(&self) -> bool {
-        let gateway = self.0.looks.gateway();
-        let level = || gateway.catalog().state().feature_level();
-        loop {
-            let before = level();
-            match timeout(FEATURE_LEVEL_TIMEOUT, gateway.require_feature_level(GROUP_SCOPE_CHANGES)).await {
-                Ok(Ok(())) => return true,
-                // A concurrent request has raised the level further.
-                Ok(Err(_)) if level() > before => {}
-                Ok(Err(_)) | Err(_) => return false,
-            }
-        }
+    /// Whether every node can serve stored membership. The feature level need not be raised: 0.2.0 ignores the rows, so storing
+    /// them does not prevent a downgrade.
+    pub fn stores_membership(&self) -> bool {
+        self.0.groups.catalog().state().nodes().all(|node| node.max_feature_level >= GROUP_SCOPE_CHANGES)
     }
 
-    /// Reads or replaces the stored members of a Kafka group of the client's tenant. Nothing is stored below feature level 13.
+    /// Reads or replaces the stored members of a Kafka group of the client's tenant. Does nothing while a node runs 0.2.0.
     ///
     /// # Errors
     /// VERSION_CONFLICT if the expected version was replaced; NOT_LEADER or NOT_READY if the shard is unavailable.
@@ -45,7 +34,7 @@ impl Guest {
     ) -> Result<v1::StoredKafkaMembership, ApiError> {
         let gateway = self.0.looks.begin()?;
         gateway.check_ready()?;
-        if gateway.catalog().state().feature_level() < GROUP_SCOPE_CHANGES {
+        if !self.stores_membership() {
             return Ok(v1::StoredKafkaMembership::default());
         }
         let tenant = gateway.own_tenant()?;

@@ -222,8 +222,8 @@ impl Caller for NodeCaller {
         self.guest.count_answered(stream, bytes);
     }
 
-    async fn enable_stored_membership(&self) -> bool {
-        Box::pin(self.guest.enable_stored_membership()).await
+    fn stores_membership(&self) -> bool {
+        self.guest.stores_membership()
     }
 
     async fn membership(

@@ -63,7 +63,7 @@ impl<C: Caller> Membership<C> {
         self.version.get_or_try_init(load).await.map(drop)
     }
 
-    /// Waits until all changes so far are stored. Stores nothing while the cluster's feature level is too low.
+    /// Waits until all changes so far are stored. Stores nothing while a node runs 0.2.0.
     ///
     /// # Errors
     /// NOT_COORDINATOR if the log is unavailable or the groups were unloaded. The client then retries with its member ID.
@@ -72,7 +72,7 @@ impl<C: Caller> Membership<C> {
         let is_saved = || self.saved_revision.load(Ordering::SeqCst) >= revision;
         if !is_saved()
             && let Some(version) = self.version.get()
-            && caller.enable_stored_membership().await
+            && caller.stores_membership()
         {
             let mut version = version.lock().await;
             if !is_saved() && !self.is_unloaded() {

@@ -14,7 +14,6 @@ use meridian_region::Route;
 use meridian_types::{Lane, NodeId, Seq, ShardId, StreamId, StreamName, TenantId, TenantName};
 use meridian_wire::{ApiError, BoundedCodec, Message, Reason, v1};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::service::Routes;
@@ -24,7 +23,7 @@ use meridian_gateway::Gateway;
 use meridian_gateway::admission::credentials::CallerRefused;
 use meridian_gateway::gateway::caller::{Caller, KnownBy, LoggedIn};
 use meridian_gateway::publish::durability::FramePlace;
-use meridian_reads::elsewhere::Holdings;
+use meridian_reads::lane_reader::HoldingsCache;
 use meridian_transport::call_limits::MESSAGE_BYTES;
 use meridian_transport::connections::Connection;
 use meridian_transport::metering::Metering;
@@ -46,8 +45,7 @@ pub struct Guests {
 pub(super) struct Shared {
     /// By shard: the latest frame that did not reach its stream's `min_regions` in time.
     pub late_frames: Mutex<HashMap<ShardId, FramePlace>>,
-    /// By stream: when other regions were last asked what they hold, and their answers.
-    pub holdings: Mutex<HashMap<StreamId, (Instant, Arc<Holdings>)>>,
+    pub holdings: HoldingsCache,
 }
 
 impl Guests {

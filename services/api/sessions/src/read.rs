@@ -14,21 +14,25 @@ use meridian_shard::ReadError;
 use meridian_storage::index::Fate;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
-use meridian_wire::ApiError;
 use meridian_wire::v1::stalled_transaction::State;
+use meridian_wire::{ApiError, Reason};
 
-use super::gaps::{LaneReader, ReadOutcome};
 use super::guest::Guest;
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::quota_table::limit::FETCHING;
 use meridian_gateway::quotas::holding::HELD_AT_MOST;
+use meridian_gateway::subscribe::delivered::count_delivered;
 use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::elsewhere::Lacking;
 use meridian_reads::extents::Extent;
+use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::Gathered;
 use meridian_reads::lane_read::{LaneBatch, damaged, read_with_room};
+use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::lane_watch::{Grown, GrowthWatch};
 use meridian_reads::own_replicas::blocking;
+use meridian_reads::peers::PeerError;
+use meridian_reads::read_source::ReadSource;
 
 /// Read of a lane at once.
 const AT_ONCE: usize = 4 << 20;
@@ -183,7 +187,8 @@ impl Guest {
             return Ok(nothing(start));
         }
         // Events that this region has dropped may still be in another region.
-        let (local_start, start) = (start, start.min(from));
+        let mut gap = (from < start).then_some(LocalGap { next: start, lane_end: end, is_undecided: false });
+        let start = start.min(from);
         let readable = if only_stable { stable } else { end };
         if bytes == 0 || from >= readable {
             return Ok(nothing(start));
@@ -195,13 +200,26 @@ impl Guest {
         }
         let own = payer.as_ref().and_then(|payer| payer.reader_budgets());
         let budget = own.map_or(&gateway.budgets().delivery, |own| &own.delivery);
-        let (shared, limit) = (&*self.0.shared, bytes.min(AT_ONCE));
-        let reader = LaneReader { gateway, shared, budget, lane, from, limit, holds_memory: holds_some };
-        let (mut batches, later_end, room) = match reader.read(local_start, end, only_stable).await? {
-            ReadOutcome::Batches(read) => read,
-            ReadOutcome::Gap(next) => return Ok(nothing(next)),
-            ReadOutcome::Busy => return Ok(nothing(start)),
+        let reader = LaneReader {
+            reads: gateway.reads(),
+            lane,
+            from,
+            limit: bytes.min(AT_ONCE),
+            mode: if only_stable { ReadMode::Committed } else { ReadMode::Uncommitted },
+            source: if serves_lane(gateway, lane) { ReadSource::Here } else { ReadSource::Nowhere },
+            holdings: Some(&self.0.shared.holdings),
+            budget,
+            holds_memory: holds_some,
         };
+        let read = reader.read(&mut gap).await.map_err(|error| match error {
+            PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
+            PeerError::Refused(error) => error,
+        })?;
+        let Some((mut batches, later_end, room)) = read else { return Ok(nothing(start)) };
+        if let Some(first) = batches.first().filter(|first| first.base > from) {
+            // Kafka clients would take a jump in the offsets for compaction, and report nothing.
+            return Ok(nothing(first.base));
+        }
         // What has come since, or is read at another node, may say otherwise.
         let first_open = batches.iter().find(|batch| batch.fate == Fate::Open).map(|batch| batch.base);
         if stable == end {
@@ -219,9 +237,7 @@ impl Guest {
             batch.batch
         };
         let batches = batches.into_iter().map(count).collect();
-        gateway.metrics().delivered_events.inc_by(events);
-        gateway.metrics().delivered_bytes.inc_by(bytes);
-        gateway.stream_counts().of(lane.stream).delivered(events, bytes);
+        count_delivered(gateway, lane.stream, events, bytes);
         Ok(GivenLane { batches, start, end, stable, aborted, transactions, held: Box::new(room) })
     }
 

@@ -5,10 +5,18 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use meridian_batch::{Step, TakenStep, Traces};
-use meridian_types::{Clock, Hlc, Lane, Offset, Timestamp};
+use meridian_types::{Clock, Hlc, Lane, Offset, StreamId, Timestamp};
 
+use crate::gateway::Gateway;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::metrics::Metrics;
+
+/// Counts events that were sent to a reader of either protocol in the node's and the stream's metrics.
+pub fn count_delivered(gateway: &Gateway, stream: StreamId, events: u64, bytes: u64) {
+    gateway.metrics().delivered_events.inc_by(events);
+    gateway.metrics().delivered_bytes.inc_by(bytes);
+    gateway.stream_counts().of(stream).delivered(events, bytes);
+}
 
 /// Batches of one lane, read together.
 pub(crate) struct Delivered {

@@ -5,9 +5,8 @@
 
 pub(crate) mod awaited_repairs;
 pub(crate) mod credits;
-pub(crate) mod delivered;
+pub mod delivered;
 pub(crate) mod delivery_format;
-pub(crate) mod far_lanes;
 pub(crate) mod lane_merge;
 pub mod latest;
 pub(crate) mod newest_by_key;

@@ -267,15 +267,8 @@ impl ReadPlan {
         Some(DueRead { lane, shard, from, source: self.source_of(shard) })
     }
 
-    /// The first offset of a read, if events between the reader's place and that are missing.
-    pub fn missing_before(&self, lane: Lane, batches: &[LaneBatch]) -> Option<Offset> {
-        let from = self.cursor.next(lane.origin, lane.partition);
-        let first = batches.iter().find(|batch| batch.next() > from)?.base;
-        (first > from && self.is_begun(lane)).then_some(first)
-    }
-
     /// Whether the reader knows where the lane begins for it.
-    fn is_begun(&self, lane: Lane) -> bool {
+    pub fn is_begun(&self, lane: Lane) -> bool {
         self.is_from_start || self.cursor.has(lane.origin, lane.partition)
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Cursor, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
+use meridian_types::{Cursor, Lane, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -36,7 +36,6 @@ use crate::subscribe::awaited_repairs::AwaitedRepairs;
 use crate::subscribe::credits::{Credits, unreadable};
 use crate::subscribe::delivered::Delivered;
 use crate::subscribe::delivery_format::DeliveryFormat;
-use crate::subscribe::far_lanes::FarLanes;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::packing::{Answers, Packing};
 use crate::subscribe::read_plan::{Moved, ReadPlan};
@@ -44,6 +43,8 @@ use crate::subscribe::rest::rest;
 use crate::subscribe::uneven_drops::unevenly_dropped;
 use meridian_reads::elsewhere::Lacking;
 use meridian_reads::extents::Extent;
+use meridian_reads::gap_search::LocalGap;
+use meridian_reads::lane_reader::HoldingsCache;
 use meridian_reads::lane_watch::{Grown, GrowthWatch};
 use meridian_reads::peers::{LaneUpdates, Upstream};
 use meridian_reads::read_source::ReadSource;
@@ -169,7 +170,8 @@ async fn begin(
         upstreams: BTreeMap::new(),
         woken: Arc::default(),
         repairs: AwaitedRepairs::default(),
-        far: FarLanes::default(),
+        gaps: BTreeMap::new(),
+        holdings: Arc::default(),
         stalled: Vec::new(),
         marked: false,
         marked_at: None,
@@ -224,7 +226,8 @@ struct Subscription {
     /// Lanes that wait for a repair.
     repairs: AwaitedRepairs,
     /// Lanes that are read in another region for now.
-    far: FarLanes,
+    gaps: BTreeMap<Lane, LocalGap>,
+    holdings: Arc<HoldingsCache>,
     /// The stalled transactions that the last mark named.
     stalled: Vec<v1::StalledTransaction>,
     /// The last mark said that the reader has caught up.

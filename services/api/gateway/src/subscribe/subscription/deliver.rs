@@ -4,7 +4,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryFutureExt as _;
 use meridian_storage::index::Fate;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -16,13 +15,14 @@ use super::learn::KnownKeys;
 use super::{End, Subscription, signed};
 use crate::gateway::quota_table::limit::Limit;
 use crate::quotas::counting::count_read;
-use crate::subscribe::delivered::Delivered;
+use crate::subscribe::delivered::{Delivered, count_delivered};
 use crate::subscribe::delivery_format::{self, ANSWER_OVERHEAD, Parts};
-use crate::subscribe::far_lanes::Missing;
 use crate::subscribe::packing::Answers;
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
 use crate::subscribe::time_filter::Selected;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, damaged, read_with_room};
+use meridian_reads::gap_search::ReadMode;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, damaged};
+use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 use meridian_transport::byte_budget::BytePermit;
@@ -85,31 +85,21 @@ impl Subscription {
         if self.must_wait(due.lane) {
             return Ok(true);
         }
-        let missing = self.far.missing(due.lane, due.from);
         let buffered = self.take_buffered(due);
         let is_fresh = buffered.is_none();
-        let read = match (buffered, missing) {
-            (Some((batches, end)), _) => {
+        let read = match buffered {
+            Some((batches, end)) => {
                 let (budget, _) = self.read_at_once();
                 let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
                 let room = self.while_alive(out, budget.acquire(bytes as u64)).await?;
                 Some((batches, end, room.unwrap_or_default()))
             }
-            (None, Some(missing)) => self.read_elsewhere(due, missing, out).await?,
-            (None, None) => self.read(due, out).await?,
+            None => self.read(due, out).await?,
         };
         let Some((mut batches, end, room)) = read else { return Ok(false) };
         // Checked after the read, which may have met events from after a growth.
         if self.is_assignment_stale() {
             self.plan.unreadable(due.lane);
-            return Ok(false);
-        }
-        if missing.is_none()
-            && self.may_read_elsewhere()
-            && let Some(before) = self.plan.missing_before(due.lane, &batches)
-            && self.far.miss(due.lane, due.from, Missing { before, end })
-        {
-            self.plan.again(due.lane);
             return Ok(false);
         }
         if self.keys.as_mut().is_some_and(|keys| keys.must_learn_before(&batches)) {
@@ -125,6 +115,10 @@ impl Subscription {
         let reason =
             if first_new.is_some_and(|batch| batch.fate == Fate::Unknown) { UNDECIDED } else { NOT_KEPT };
         let NewBatches { batches, gap } = self.plan.take(due.lane, batches, end);
+        if self.gaps.contains_key(&due.lane) {
+            // The lane may have grown since the gap was found.
+            self.plan.again(due.lane);
+        }
         self.advance_merge(due.lane);
         if let Some(Gap { at, next }) = gap {
             self.marked = false;
@@ -224,9 +218,7 @@ impl Subscription {
     }
 
     fn count(&self, lane: Lane, events: u64, bytes: u64) {
-        self.gateway.metrics().delivered_events.inc_by(events);
-        self.gateway.metrics().delivered_bytes.inc_by(bytes);
-        self.gateway.stream_counts().of(lane.stream).delivered(events, bytes);
+        count_delivered(&self.gateway, lane.stream, events, bytes);
         count_read(&self.gateway, (self.row.tenant, lane.stream), bytes, 0);
     }
 
@@ -294,23 +286,29 @@ impl Subscription {
 
     /// Reads the next batches of a lane, with their permit; none: it must be read elsewhere, or later.
     async fn read(&mut self, due: DueRead, out: &ResponseStream<Answers>) -> Result<Option<LaneRead>, End> {
-        let gateway = &self.gateway.clone();
+        let (gateway, holdings) = (self.gateway.clone(), self.holdings.clone());
         let (budget, limit) = self.read_at_once();
         let DueRead { lane, shard, from, source } = due;
-        let limit = self.merge_read_limit(lane, limit);
-        let read = || async move {
-            match source {
-                ReadSource::At(node) => {
-                    gateway.reads().peers().read_lane(node, lane, from, limit as u64).await
-                }
-                ReadSource::Here | ReadSource::Nowhere => {
-                    gateway.reads().read_here(lane, from, limit).await.map_err(PeerError::Refused)
-                }
-            }
+        let reader = LaneReader {
+            reads: gateway.reads(),
+            lane,
+            from,
+            limit: self.merge_read_limit(lane, limit),
+            mode: ReadMode::Subscription,
+            source,
+            holdings: (self.may_read_elsewhere() && self.plan.is_begun(lane)).then_some(&*holdings),
+            budget: &budget,
+            holds_memory: false,
         };
-        let read = self.while_alive(out, read_with_room(&budget, limit, read)).await?;
+        let mut gap = self.gaps.remove(&lane);
+        let read = self.while_alive(out, reader.read(&mut gap)).await?;
+        self.gaps.extend(gap.map(|gap| (lane, gap)));
         match (read, source) {
-            (Ok((stored, end, room)), _) => {
+            (Ok(None), _) => {
+                self.plan.again(lane);
+                Ok(None)
+            }
+            (Ok(Some((stored, end, room))), _) => {
                 self.repairs.whole(lane);
                 self.plan.note_open(lane, &stored);
                 let (batches, end) = committed((stored, end));
@@ -368,44 +366,6 @@ impl Subscription {
     /// What is here of a deleted stream is what counts, and the latest event of a key is that of those here.
     fn may_read_elsewhere(&self) -> bool {
         !self.is_deleted && self.keys.is_none()
-    }
-
-    /// Reads events that this region does not have from one that does; none: nobody in reach does, and the reader is told so next.
-    async fn read_elsewhere(
-        &mut self,
-        due: DueRead,
-        missing: Missing,
-        out: &ResponseStream<Answers>,
-    ) -> Result<Option<LaneRead>, End> {
-        let (gateway, lane, stream) = (&self.gateway.clone(), due.lane, self.stream);
-        if self.far.must_ask(Instant::now()) {
-            let shards = self.plan.shards().into_iter().collect();
-            let held = self.while_alive(out, gateway.reads().held_elsewhere(stream, &shards, None)).await?;
-            self.far.know(held, Instant::now());
-        }
-        let from = due.from.max(gateway.reads().first_untrimmed(lane));
-        let (budget, limit) = self.read_at_once();
-        let limit = self.merge_read_limit(lane, limit);
-        while let Some(holder) = self.far.holder(lane, from, missing).cloned() {
-            let read =
-                || gateway.reads().peers().read_lane(holder.node, lane, from, limit as u64).map_ok(committed);
-            match self.while_alive(out, read_with_room(&budget, limit, read)).await? {
-                Ok((mut batches, _, room)) => {
-                    // The rest is read here.
-                    batches.retain(|batch| batch.events > 0 && batch.base < missing.before);
-                    if !batches.is_empty() {
-                        return Ok(Some((batches, missing.end, room)));
-                    }
-                }
-                Err(error) => {
-                    tracing::debug!(%lane, node = %holder.node, ?error, "failed to read events from another region");
-                }
-            }
-            self.far.forget(lane, &holder);
-        }
-        self.far.give_up(lane, due.from);
-        self.plan.again(lane);
-        Ok(None)
     }
 
     /// A mark: the cursor, and whether the reader has caught up.

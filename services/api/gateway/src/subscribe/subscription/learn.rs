@@ -1,10 +1,11 @@
 //! Reads what a subscription must know before it can give only the latest event of each key: first all that the reader has not
 //! read, and where lanes are late a part of what it has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason};
@@ -16,6 +17,7 @@ use crate::gateway::Gateway;
 use crate::subscribe::awaited_repairs::AwaitedRepairs;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::packing::Answers;
+use meridian_reads::anywhere::read_anywhere;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, read_with_room};
 use meridian_transport::byte_budget::BytePermit;
@@ -223,20 +225,7 @@ impl Learner {
     async fn try_read(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
         let gateway = &self.gateway;
         let limit = gateway.config().subscriber_buffer_bytes;
-        let unknown =
-            || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-        let shard = gateway.reads().shard_of(lane).ok_or_else(unknown)?;
-        read_with_room(&gateway.budgets().delivery, limit, || async move {
-            let here = |_| gateway.reads().read_here(lane, from, limit);
-            let there = |node, _| async move {
-                Ok((
-                    gateway.reads().peers().read_lane(node, lane, from, limit as u64).await?,
-                    BTreeSet::new(),
-                ))
-            };
-            let read = gateway.reads().gather_all([shard], here, there).await?;
-            read.into_iter().next().map(committed).ok_or_else(|| gateway.reads().shard_unreachable(shard))
-        })
-        .await
+        let read = || read_anywhere(gateway.reads(), lane, from, limit).map_ok(committed);
+        read_with_room(&gateway.budgets().delivery, limit, read).await
     }
 }

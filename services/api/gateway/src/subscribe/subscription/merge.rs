@@ -181,10 +181,6 @@ impl Subscription {
 
     fn split(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) {
         let Some(merge) = &mut self.merge else { return };
-        // The plan takes nothing after a gap, so those batches must not count as delivered.
-        if let Some(last) = batches.windows(2).position(|pair| pair[1].base > pair[0].next()) {
-            batches.truncate(last + 1);
-        }
         if !self.plan.is_served(lane) {
             return;
         }

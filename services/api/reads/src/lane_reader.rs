@@ -1,0 +1,157 @@
+//! Reads a lane from an offset for subscriptions and Kafka fetches, and fetches what this region lacks from other regions.
+//!
+//! The decisions are in [`crate::gap_search`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_storage::index::Fate;
+use meridian_transport::byte_budget::{ByteBudget, BytePermit};
+use meridian_types::{Lane, Offset, StreamId};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::anywhere::read_anywhere;
+use crate::elsewhere::Holdings;
+use crate::gap_search::{Fallback, GapSearch, LocalGap, ReadMode, split_at_gap};
+use crate::lane_read::{LaneBatch, LaneRead, read_with_room};
+use crate::peers::PeerError;
+use crate::read_source::ReadSource;
+use crate::reads::Reads;
+
+/// How long other regions' offset ranges are reused, so that a read of many lanes queries them once.
+const HOLDINGS_TTL: Duration = Duration::from_secs(5);
+
+/// Caches the offset ranges that other regions hold of each stream.
+#[derive(Default)]
+pub struct HoldingsCache(Mutex<HashMap<StreamId, (Instant, Arc<Holdings>)>>);
+
+impl HoldingsCache {
+    async fn get(&self, reads: &Reads, stream: StreamId) -> Arc<Holdings> {
+        if let Some(holdings) = self.cached(stream) {
+            return holdings;
+        }
+        let shards = reads.catalog().state().stream(stream).map(|row| reads.shards_of_stream(row));
+        let holdings = Arc::new(reads.held_elsewhere(stream, &shards.unwrap_or_default(), None).await);
+        self.0.lock().insert(stream, (Instant::now(), holdings.clone()));
+        holdings
+    }
+
+    fn cached(&self, stream: StreamId) -> Option<Arc<Holdings>> {
+        let mut cache = self.0.lock();
+        cache.retain(|_, (queried_at, _)| queried_at.elapsed() < HOLDINGS_TTL);
+        cache.get(&stream).map(|(_, holdings)| holdings.clone())
+    }
+}
+
+/// One read of a lane.
+pub struct LaneReader<'a> {
+    pub reads: &'a Reads,
+    pub lane: Lane,
+    pub from: Offset,
+    /// Bytes to read; the first batch may be larger.
+    pub limit: usize,
+    pub mode: ReadMode,
+    /// The replica to read in this region. With `Nowhere`, the read looks for one.
+    pub source: ReadSource,
+    /// `None` if the read must stay in this region.
+    pub holdings: Option<&'a HoldingsCache>,
+    pub budget: &'a ByteBudget,
+    /// The caller already holds memory of `budget`, so it must not wait for more: two such callers would deadlock.
+    pub holds_memory: bool,
+}
+
+impl LaneReader<'_> {
+    /// Returns consecutive batches and the lane's end in this region, or `None` if `holds_memory` is set and the budget is exhausted. If the
+    /// first batch starts after `from`, no reachable region has the offsets in between, and the caller must report that to its client.
+    ///
+    /// `known_gap` saves a local read if the caller knows that `from` is in a gap. On return, it is set if the result did not come from this region.
+    pub async fn read(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
+        let (gap, holdings) = match (known_gap.take(), self.holdings) {
+            (Some(gap), Some(holdings)) if self.from < gap.next => (gap, holdings),
+            _ => match (self.read_local().await?, self.holdings) {
+                // The local read is dropped here, which frees its memory for the fetch.
+                (Some((_, Some(gap))), Some(holdings)) => (gap, holdings),
+                (local, _) => return Ok(local.map(|(read, _)| read)),
+            },
+        };
+        Box::pin(self.fill_gap(gap, holdings, known_gap)).await
+    }
+
+    /// Reads in this region, and returns the gap at `from` too, if there is one.
+    async fn read_local(&self) -> Result<Option<(LaneRead, Option<LocalGap>)>, PeerError> {
+        let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
+            return Ok(None);
+        };
+        let has_unknown = || batches.iter().any(|batch| batch.fate == Fate::Unknown);
+        let has_gaps = || self.reads.missed_of(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
+        // Kafka readers look for an outcome in other regions only if the transaction's marker may be in a gap.
+        let is_final = self.mode == ReadMode::Committed && !(has_unknown() && has_gaps());
+        let mode = if is_final { ReadMode::Uncommitted } else { self.mode };
+        let gap = split_at_gap(&mut batches, self.from, end, mode);
+        Ok(Some(((batches, end, memory), gap)))
+    }
+
+    async fn fill_gap(
+        &self,
+        gap: LocalGap,
+        holdings: &HoldingsCache,
+        known_gap: &mut Option<LocalGap>,
+    ) -> Result<Option<LaneRead>, PeerError> {
+        let Self { reads, lane, from, mode, .. } = *self;
+        let holdings = holdings.get(reads, lane.stream).await;
+        let holders = holdings.get(&lane).map_or(&[][..], Vec::as_slice);
+        let (mut search, first_untrimmed) = (GapSearch::new(from, gap, mode), reads.first_untrimmed(lane));
+        for holding in holders {
+            if !search.should_fetch(holding, first_untrimmed) {
+                continue;
+            }
+            match self.read_within_budget(ReadSource::At(holding.node)).await {
+                Ok(Some((mut batches, _, memory))) => {
+                    if search.accept(&mut batches) {
+                        *known_gap = Some(gap);
+                        return Ok(Some((batches, gap.lane_end, memory)));
+                    }
+                }
+                Ok(None) => return Ok(None),
+                Err(error) => {
+                    tracing::debug!(%lane, node = %holding.node, ?error, "failed to read events from another region");
+                    search.record_failure(holding);
+                }
+            }
+        }
+        match search.finish() {
+            Fallback::SkipTo(next) => {
+                *known_gap = Some(gap);
+                Ok(Some((vec![LaneBatch::none_before(next)], gap.lane_end, BytePermit::default())))
+            }
+            Fallback::ReadLocal => Ok(self.read_local().await?.map(|(read, _)| read)),
+            Fallback::Retry(region) => Err(PeerError::Unreachable(format!(
+                "failed to fetch offset {from} of lane {lane} from region {region}; try again"
+            ))),
+        }
+    }
+
+    async fn read_within_budget(&self, source: ReadSource) -> Result<Option<LaneRead>, PeerError> {
+        let Self { reads, lane, from, limit, budget, .. } = *self;
+        let read = || async move {
+            match source {
+                ReadSource::Here => reads.read_here(lane, from, limit).await.map_err(PeerError::Refused),
+                ReadSource::At(node) => reads.peers().read_lane(node, lane, from, limit as u64).await,
+                ReadSource::Nowhere => {
+                    Box::pin(read_anywhere(reads, lane, from, limit)).await.map_err(PeerError::Refused)
+                }
+            }
+        };
+        if !self.holds_memory {
+            return read_with_room(budget, limit, read).await.map(Some);
+        }
+        let Some(mut memory) = budget.take(limit as u64) else { return Ok(None) };
+        let (batches, end) = read().await?;
+        let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
+        let Some(more) = budget.take(bytes.saturating_sub(memory.bytes())) else { return Ok(None) };
+        memory.join(more);
+        Ok(Some((batches, end, memory.split(bytes))))
+    }
+}

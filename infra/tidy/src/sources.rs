@@ -45,6 +45,7 @@ const CORES: &[&str] = &[
     "services/billing/invoice/src",
     "services/api/gateway/src/gateway/busiest_streams",
     "services/api/gateway/src/gateway/refusals",
+    "services/api/reads/src/gap_search",
     "services/api/reads/src/loss",
     "services/api/reads/src/read_source",
     "services/api/gateway/src/subscribe/delivery_format",

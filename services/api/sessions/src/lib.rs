@@ -4,7 +4,6 @@
 //! as at the client listener, through the same door, and within the same budgets. Must never do for a client what its grants do not let it.
 
 pub mod arrivals;
-mod gaps;
 pub mod guest;
 mod kafka_membership;
 mod lane_index;

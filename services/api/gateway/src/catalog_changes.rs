@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Change, Command, Outcome, Refusal};
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use meridian_metadata::catalog::TRANSACTIONS;
 use meridian_transport::metrics::QuotaLabel;
 
 /// Shorter than callers are patient, so that they hear why nothing happens; they try again all the same.
@@ -91,8 +91,9 @@ impl Gateway {
     ///
     /// # Errors
     /// As [`Gateway::raise_feature_level`]; at once if the level is too low and the catalog has no leader.
-    pub async fn require_feature_level(&self, level: u32) -> Result<(), ApiError> {
-        if self.catalog().state().feature_level() < level && self.catalog().leader().is_none() {
+    pub async fn require_feature_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
+        if !self.catalog().state().has_level(level) && self.catalog().leader().is_none() {
+            let level = level.number();
             let message = format!(
                 "cannot raise the cluster to feature level {level}: the catalog has no leader. The \
                  request requires that level; retry when a majority of the regions is reachable"
@@ -108,14 +109,14 @@ impl Gateway {
     ///
     /// # Errors
     /// A node does not know that level yet.
-    pub async fn raise_feature_level(&self, to: u32) -> Result<(), ApiError> {
+    pub async fn raise_feature_level(&self, to: FeatureLevel) -> Result<(), ApiError> {
         loop {
             let state = self.catalog().state();
             let next = state.feature_level() + 1;
-            if next > to {
+            if next > to.number() {
                 return Ok(());
             }
-            if let Some(node) = state.nodes().find(|node| node.max_feature_level < to) {
+            if let Some(node) = state.nodes().find(|node| !node.supports(to)) {
                 let message = format!(
                     "node {} runs a release that does not support this feature; upgrade the node",
                     node.id
@@ -128,6 +129,6 @@ impl Gateway {
 
     /// Whether there may be any.
     pub fn knows_transactions(&self) -> bool {
-        self.catalog().state().feature_level() >= TRANSACTIONS
+        self.catalog().state().has_level(FeatureLevel::Transactions)
     }
 }

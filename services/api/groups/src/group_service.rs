@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::Resource;
 use meridian_coordination::stored::{GroupId, committed_ms, groups_named, groups_of, read_group};
-use meridian_metadata::catalog::{DELETION_PROTECTION, GROUP_SCOPE_CHANGES, GROUPS, StreamRow};
+use meridian_metadata::catalog::StreamRow;
 use meridian_types::{
     Cursor, Partition, Principal, ShardId, StreamId, StreamName, TenantId, Timestamp, shard_of_group,
 };
@@ -112,12 +113,12 @@ impl Groups {
         let is_first = request.generation == 0 && !request.leaves;
         let start = if is_first { self.start(&row, request.start.as_ref()).await? } else { Vec::new() };
         if is_first {
-            self.0.gateway().require_feature_level(GROUPS).await?;
+            self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
         }
         let answer = match self.0.ask_group(&id, start, Ask::Heartbeat(request.clone())).await {
             Err(error) if error.reason == Reason::GroupNotFound => {
                 let start = self.start(&row, request.start.as_ref()).await?;
-                self.0.gateway().require_feature_level(GROUPS).await?;
+                self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
                 let first = v1::HeartbeatRequest { generation: 0, ..request };
                 self.0.ask_group(&id, start, Ask::Heartbeat(first)).await?
             }
@@ -157,7 +158,7 @@ impl Groups {
         self.0.check_ready()?;
         let Named { id, row } = self.named(request.stream.as_ref(), &request.group).await?;
         let start = self.start(&row, request.start.as_ref()).await?;
-        self.0.gateway().raise_feature_level(GROUPS).await?;
+        self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
         match self.0.ask_group(&id, start, Ask::Create(request)).await? {
             Answer::Group(answer) => {
@@ -185,10 +186,10 @@ impl Groups {
             return Ok(v1::UpdateGroupResponse { changed: false });
         }
         if protection == Some(true) {
-            self.0.gateway().raise_feature_level(DELETION_PROTECTION).await?;
+            self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
         if changes_scope && request.scope() == v1::GroupScope::Global {
-            self.0.gateway().raise_feature_level(GROUP_SCOPE_CHANGES).await?;
+            self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
         match self.0.ask_group(&id, Vec::new(), Ask::Update(request)).await? {
             Answer::Updated(answer) => {

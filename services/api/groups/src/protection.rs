@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_coordination::stored::{GroupId, groups_of, read_group};
-use meridian_metadata::catalog::{Catalog, DELETION_PROTECTION, StreamRow};
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -47,7 +48,7 @@ fn is_superseded(row: &Found, namesakes: &[Found]) -> bool {
 pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRow) -> Result<(), ApiError> {
     let catalog = manager.catalog().state();
     // The catalog refuses to delete a stream that is protected itself.
-    if catalog.feature_level() < DELETION_PROTECTION || stream.settings.deletion_protection {
+    if !catalog.has_level(FeatureLevel::V0_3) || stream.settings.deletion_protection {
         return Ok(());
     }
     let mut shards: Vec<ShardId> = Vec::new();

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{Permission, Resource};
 use meridian_coordination::queue_settings::{
     check_lease, complete, millis, old_dead_letters, usual_dead_letters,
 };
 use meridian_coordination::stored::GroupId;
-use meridian_metadata::catalog::{GROUPS, StreamRow};
+use meridian_metadata::catalog::StreamRow;
 use meridian_types::{StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -76,7 +77,7 @@ impl Queues {
             None => request.start_latest.then(|| From::Latest(v1::Latest {})),
         };
         let start = Groups(self.0.clone()).start(&row, Some(&v1::GroupStart { from })).await?;
-        self.0.gateway().raise_feature_level(GROUPS).await?;
+        self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
         match self.0.ask_group(&id, start, Ask::PutQueue(request)).await? {
             Answer::PutQueue(answer) => Ok(answer),
@@ -171,7 +172,7 @@ impl Queues {
         let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
         self.0.gateway().check_room(self.0.shard_of_group(&id))?;
-        self.0.gateway().require_feature_level(GROUPS).await?;
+        self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
         // A worker that is ready to wait for events waits for its quota as well.
         let (began, patience) = (Instant::now(), Duration::from_millis(request.wait_ms));
         self.0.gateway().until_turn(id.tenant, FETCHING, patience).await?;

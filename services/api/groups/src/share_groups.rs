@@ -1,8 +1,9 @@
 //! Serves the RPCs that store and list the settings of Kafka share groups.
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_coordination::queue_settings::{check_lease, check_tries};
 use meridian_gateway::Gateway;
-use meridian_metadata::catalog::{Change, GROUP_SCOPE_CHANGES, Outcome};
+use meridian_metadata::catalog::{Change, Outcome};
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -21,7 +22,7 @@ pub(crate) async fn put_settings(
         check_lease(settings.lease_ms, "lease_ms").map_err(invalid)?;
     }
     check_tries(settings.max_tries, "max_tries").map_err(invalid)?;
-    gateway.raise_feature_level(GROUP_SCOPE_CHANGES).await?;
+    gateway.raise_feature_level(FeatureLevel::V0_3).await?;
     let row = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
     let outcome = gateway.commit_change(Change::PutShareGroup(row)).await?;
     Ok(v1::PutShareGroupSettingsResponse { changed: outcome == Outcome::ShareGroupStored(true) })

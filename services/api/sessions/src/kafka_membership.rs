@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_coordination::stored::GroupId;
 use meridian_groups::group_service::unexpected;
-use meridian_metadata::catalog::GROUP_SCOPE_CHANGES;
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::timeout;
@@ -20,7 +20,7 @@ impl Guest {
     /// Whether every node can serve stored membership. The feature level need not be raised: 0.2.0 ignores the rows, so storing
     /// them does not prevent a downgrade.
     pub fn stores_membership(&self) -> bool {
-        self.0.groups.catalog().state().nodes().all(|node| node.max_feature_level >= GROUP_SCOPE_CHANGES)
+        self.0.groups.catalog().state().nodes().all(|node| node.supports(FeatureLevel::V0_3))
     }
 
     /// Reads or replaces the stored members of a Kafka group of the client's tenant. Does nothing while a node runs 0.2.0.

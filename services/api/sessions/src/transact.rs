@@ -1,8 +1,8 @@
 //! Passes on what a guest wants of its transactions, if it may: it is to publish to their lanes, and consume as their groups.
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::Resource;
 use meridian_coordination::transactions::ID_BYTES;
-use meridian_metadata::catalog::TRANSACTIONS;
 use meridian_types::{StreamId, StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::transaction_request::{Add, Ask};
@@ -46,7 +46,7 @@ impl Guest {
         let name = gateway.own_tenant()?;
         let tenant = gateway.catalog().state().tenant_named(&name).map_or(TenantId::DEFAULT, |row| row.id);
         match &request.ask {
-            Some(Ask::Init(_)) => gateway.require_feature_level(TRANSACTIONS).await?,
+            Some(Ask::Init(_)) => gateway.require_feature_level(FeatureLevel::Transactions).await?,
             Some(Ask::Add(add)) => self.check_added(add)?,
             Some(Ask::Commit(_) | Ask::MovingGroup(_) | Ask::List(_)) => {}
             Some(Ask::Lingering(_)) | None => {

@@ -123,8 +123,9 @@ async fn propose(placement: &PlacementHandle, change: Change) -> Result<(), Stri
 
 #[cfg(test)]
 mod tests {
+    use meridian_metadata::catalog::FeatureLevel;
     use meridian_metadata::catalog::{Genesis, RegionRow};
-    use meridian_metadata::placement::{Found, SKIPS_LEVEL, Skip};
+    use meridian_metadata::placement::{Found, Skip};
     use meridian_types::{Lane, Offset, ProducerId, RegionId, Timestamp};
 
     use super::*;
@@ -132,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_region_that_has_skipped_admits_only_nodes_that_can_apply_skips() {
-        let (region, old_level) = (RegionId(1), SKIPS_LEVEL - 1);
+        let (region, old_level) = (RegionId(1), FeatureLevel::V0_3.number() - 1);
         let rows = tests_support::catalog(&["eu", "us"]);
         let row = |id, max_feature_level| NodeRow {
             region,
@@ -169,7 +170,7 @@ mod tests {
             placement.change(change).unwrap();
             assert_eq!(ids(&placement, &state), [1]);
         }
-        apply(&mut state, catalog::Change::RegisterNode(row(2, SKIPS_LEVEL)));
+        apply(&mut state, catalog::Change::RegisterNode(row(2, FeatureLevel::V0_3.number())));
         assert_eq!(ids(&placement, &state), [1, 2], "it was upgraded");
     }
 }

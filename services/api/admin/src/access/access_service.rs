@@ -4,13 +4,13 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{
     ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, Kind, Permission, PrincipalName, Resource,
     Role, StoredKey,
 };
 use meridian_metadata::catalog::{
-    ACCESS, Access, AccessChange, Change, HOME_TENANTS, Outcome, ServiceAccountRow,
-};
+    Access, AccessChange, Change, Outcome, ServiceAccountRow};
 use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
@@ -83,7 +83,7 @@ fn key_message(key: &StoredKey) -> v1::ApiKey {
 /// # Errors
 /// The catalog cannot be changed now, or refuses.
 pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
-    gateway.raise_feature_level(ACCESS).await?;
+    gateway.raise_feature_level(FeatureLevel::Access).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
     let (on, details) =
         (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
@@ -256,7 +256,7 @@ impl AccessApi {
         if by_cluster_owner && !may_be_running {
             return Ok(());
         }
-        if let Some(node) = state.nodes().find(|node| node.max_feature_level < HOME_TENANTS) {
+        if let Some(node) = state.nodes().find(|node| !node.supports(FeatureLevel::V0_3)) {
             if by_cluster_owner {
                 return Ok(());
             }
@@ -268,7 +268,7 @@ impl AccessApi {
             );
             return Err(ApiError::new(Reason::CatalogRefused, message));
         }
-        self.0.raise_feature_level(HOME_TENANTS).await?;
+        self.0.raise_feature_level(FeatureLevel::V0_3).await?;
         let change =
             AccessChange::SetHomeTenant(principal.clone(), Some(HomeTenant { tenant, automatic: true }));
         self.0.propose_change(Change::ChangeAccess(change)).await.map(drop)

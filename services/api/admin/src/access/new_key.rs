@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{ApiKey, PrincipalName, StoredKey};
-use meridian_metadata::catalog::SCRAM;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason};
 
@@ -23,7 +23,7 @@ pub(super) async fn to_be_stored(
     principal: PrincipalName,
     expires_at: Option<Timestamp>,
 ) -> Result<StoredKey, ApiError> {
-    let scram = if gateway.catalog().state().feature_level() >= SCRAM {
+    let scram = if gateway.catalog().state().has_level(FeatureLevel::Scram) {
         let (key, principal) = (key.clone(), principal.clone());
         let made = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
         Some(made.map_err(|error| {
@@ -38,7 +38,7 @@ pub(super) async fn to_be_stored(
 
 /// Has keys that are made from now on sign in by SCRAM too. False: not yet, for a node does not know it or the catalog has no leader.
 pub async fn allow_scram(gateway: &Gateway) -> bool {
-    let raised = gateway.raise_feature_level(SCRAM).await;
+    let raised = gateway.raise_feature_level(FeatureLevel::Scram).await;
     raised.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
 }
 

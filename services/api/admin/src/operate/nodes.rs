@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{self, ADDRESS_REUSE, Command, NODES_CHANGE, NodeRow, Past, RestoreRegion};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{self, Command, NodeRow, Past, RestoreRegion};
 use meridian_metadata::placement::{Change, Join, NodeState};
 use meridian_region::{Presence, left, who_hears};
 use meridian_types::limits::NODE_IDS;
@@ -113,7 +114,7 @@ impl Admin {
         if let Some(old) = replaces.and_then(|old| state.node(old))
             && addresses.iter().any(|address| [&old.peer_address, &old.client_address].contains(&address))
         {
-            self.gateway().raise_feature_level(ADDRESS_REUSE).await.map_err(|mut error| {
+            self.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
                 error.message = format!(
                     "cannot reuse the addresses of node {}: {}. Alternatively, give node {} different addresses",
                     old.id, error.message, request.node
@@ -259,7 +260,7 @@ impl Admin {
 
     /// Raises an older cluster's feature level to the one that allows nodes to come and go.
     async fn allow_changes(&self, within: Duration) -> Result<(), ApiError> {
-        while self.catalog().state().feature_level() < NODES_CHANGE {
+        while !self.catalog().state().has_level(FeatureLevel::NodeChanges) {
             let next = self.catalog().state().feature_level() + 1;
             let command = Command::new(self.clock().now(), catalog::Change::RaiseFeatureLevel(next));
             self.catalog().propose(command, within).await??;

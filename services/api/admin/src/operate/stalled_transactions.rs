@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::placement::{Change, SKIPS_LEVEL, Skip};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::placement::{Change, Skip};
 use meridian_storage::index::OpenTransaction;
 use meridian_types::stall_setting::skip_stalled_after;
 use meridian_types::{Lane, NodeId, Offset, ProducerId, RegionId};
@@ -240,7 +241,7 @@ impl Admin {
         let catalog = self.catalog().state();
         for (node, word) in nodes.iter().zip(&words) {
             let recorded = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);
-            if word.as_ref().map_or(recorded, |word| word.max_feature_level) < SKIPS_LEVEL {
+            if word.as_ref().map_or(recorded, |word| word.max_feature_level) < FeatureLevel::V0_3.number() {
                 let message = format!(
                     "cannot skip transactions: node {} runs a release that does not support skipping; \
                      upgrade the node",

@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    self, Catalog, Command, DELETIONS_KEPT, DROPS, Deletion, SettleDeletion, StreamRow,
-};
+    self, Catalog, Command, Deletion, SettleDeletion, StreamRow};
 use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -61,10 +61,10 @@ impl Admin {
     /// Raises the feature level to the one that drops deleted streams' events, or at least to that which remembers deletions, once every
     /// node supports it.
     pub(crate) async fn keep_deletions(&self) {
-        let raised = match self.gateway().raise_feature_level(DROPS).await {
+        let raised = match self.gateway().raise_feature_level(FeatureLevel::Retention).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
                 tracing::info!(%error, "cannot remove the data of deleted streams yet");
-                self.gateway().raise_feature_level(DELETIONS_KEPT).await
+                self.gateway().raise_feature_level(FeatureLevel::Deletions).await
             }
             raised => raised,
         };

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use meridian_metadata::catalog::{Change, DROPS, StreamRow};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{Change, StreamRow};
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, Timestamp};
 use meridian_wire::v1::get_retention_request::WhatIf;
 use meridian_wire::{ApiError, Reason, v1};
@@ -117,7 +118,7 @@ impl Admin {
         let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
         let before = cursor_of(&row, &request.before)?;
         self.check_held(&row, &before).await?;
-        self.gateway().raise_feature_level(DROPS).await?;
+        self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
         Box::pin(note_uneven_trim(self.gateway(), &row, &before)).await?;
         let all: Vec<(Lane, Offset)> = before.lanes().collect();
         let mut chunks = all.chunks(LANES).peekable();

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::Resource;
 use meridian_metadata::catalog::{
-    Change, CreateStream, LARGE_EVENTS, NodeRow, Outcome, StreamSettings, UpdateStream,
-};
+    Change, CreateStream, NodeRow, Outcome, StreamSettings, UpdateStream};
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
@@ -46,11 +46,11 @@ impl Streams {
     /// Settings that every node of the cluster can act on.
     async fn settings(&self, asked: Option<v1::StreamSettings>) -> Result<StreamSettings, ApiError> {
         let settings = settings_of(asked, &self.0.catalog().state())?;
-        if settings.level() > 1 {
+        if settings.level() > FeatureLevel::Initial {
             self.0.gateway().raise_feature_level(settings.level()).await?;
         }
         if event_bytes(&settings.labels) > EVENT_BYTES {
-            self.0.gateway().raise_feature_level(LARGE_EVENTS).await?;
+            self.0.gateway().raise_feature_level(FeatureLevel::LargeEvents).await?;
         }
         Ok(settings)
     }

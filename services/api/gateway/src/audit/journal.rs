@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{AuditEvent, AuditStage, without_secrets};
 use meridian_batch::Event;
-use meridian_metadata::catalog::{AUDIT, AuditChange, Change, Outcome, StreamRow};
+use meridian_metadata::catalog::{AuditChange, Change, Outcome, StreamRow};
 use meridian_types::{Partition, Timestamp};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
@@ -55,7 +56,7 @@ fn event_of(json: Bytes) -> Event {
 impl Gateway {
     /// Whether changes and refusals are recorded: where callers say who they are, and all nodes know the stream.
     pub fn keeps_audit(&self) -> bool {
-        self.config().authentication && self.catalog().state().feature_level() >= AUDIT
+        self.config().authentication && self.catalog().state().has_level(FeatureLevel::Audit)
     }
 
     /// A record of the present call; without one, of what this node does by itself.
@@ -181,7 +182,7 @@ impl Gateway {
     async fn keep_audit_open(&self) {
         while self.config().authentication {
             let opened = async {
-                self.raise_feature_level(AUDIT).await?;
+                self.raise_feature_level(FeatureLevel::Audit).await?;
                 self.open_audit().await
             };
             match opened.await {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_batch::Limits;
-use meridian_metadata::catalog::{LARGE_EVENTS, StreamRow};
+use meridian_metadata::catalog::StreamRow;
 use meridian_types::limits::{event_bytes, message_bytes};
 
 use crate::gateway::Gateway;
@@ -18,7 +19,7 @@ fn by_labels(labels: &BTreeMap<String, String>, sender: Sender, level: impl FnOn
     let mut limits = Limits::DEFAULT;
     let Some(message_bytes) = message_bytes(labels) else { return limits };
     // Nodes of earlier releases would take a larger event for damage.
-    if level() >= LARGE_EVENTS {
+    if level() >= FeatureLevel::LargeEvents.number() {
         limits.event_bytes = event_bytes(labels);
     }
     // Only Kafka's clients fit their batches to it. Those of the others, and of a restore, are as large as they come.
@@ -48,20 +49,20 @@ mod tests {
             ("many", EVENT_BYTES, BATCH_BYTES),
         ] {
             let wanted = Limits { event_bytes, ..Limits::DEFAULT };
-            assert_eq!(limits(set, Sender::Client(None), LARGE_EVENTS), wanted);
-            assert_eq!(limits(set, Sender::Guest, LARGE_EVENTS), Limits { batch_bytes, ..wanted });
+            assert_eq!(limits(set, Sender::Client(None), FeatureLevel::LargeEvents.number()), wanted);
+            assert_eq!(limits(set, Sender::Guest, FeatureLevel::LargeEvents.number()), Limits { batch_bytes, ..wanted });
         }
-        assert_eq!(by_labels(&BTreeMap::new(), Sender::Guest, || LARGE_EVENTS), Limits::DEFAULT);
+        assert_eq!(by_labels(&BTreeMap::new(), Sender::Guest, || FeatureLevel::LargeEvents.number()), Limits::DEFAULT);
     }
 
     #[test]
     fn no_large_event_is_taken_that_some_node_could_not_read() {
-        assert_eq!(limits("10485760", Sender::Guest, LARGE_EVENTS - 1), Limits::DEFAULT);
+        assert_eq!(limits("10485760", Sender::Guest, FeatureLevel::LargeEvents.number() - 1), Limits::DEFAULT);
     }
 
     #[test]
     fn the_largest_event_fits_a_batch_with_all_the_headers_that_it_may_have() {
-        let limits = limits("10485760", Sender::Guest, LARGE_EVENTS);
+        let limits = limits("10485760", Sender::Guest, FeatureLevel::LargeEvents.number());
         let half = limits.event_bytes / limits.event_headers / 2;
         let header = Header { key: "k".repeat(half), value: Some(vec![0; half].into()) };
         let event = Event { headers: vec![header; limits.event_headers], ..Event::default() };

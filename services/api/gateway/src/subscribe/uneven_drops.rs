@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{Change, StreamRow, TRIM_TIMES, TrimTimes};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{Change, StreamRow, TrimTimes};
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::ApiError;
 
@@ -55,7 +56,7 @@ pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Curso
     }
     let lanes = with_older_survivors(gateway, row, &extents, dropped).await?;
     // A cluster with older nodes can still be trimmed.
-    if !lanes.is_empty() && gateway.raise_feature_level(TRIM_TIMES).await.is_ok() {
+    if !lanes.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
         gateway.propose_change(Change::NoteTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
     }
     Ok(())

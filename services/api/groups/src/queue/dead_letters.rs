@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
 use meridian_coordination::queue::hash_of;
 use meridian_coordination::queue::jobs::Place;
 use meridian_coordination::queue::letters::{Grave, Letter, LetterBatch, read_letter};
 use meridian_coordination::queue::redrive::{Driven, Next, Part};
 use meridian_metadata::catalog::{
-    Change, CreateStream, Outcome, REDRIVE_FROM_LETTERS, StreamRow, StreamSettings,
-};
+    Change, CreateStream, Outcome, StreamRow, StreamSettings};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
 use meridian_types::settings::{MaxMessageBytes, Setting};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};
@@ -62,7 +62,7 @@ impl Call {
 impl Desk {
     /// Whether every node can hand out an event from its dead letter. Release 0.2.0 would report such a job as done.
     async fn enable_redrive_from_letters(&self) -> Result<bool, ApiError> {
-        match Box::pin(self.manager.gateway().raise_feature_level(REDRIVE_FROM_LETTERS)).await {
+        match Box::pin(self.manager.gateway().raise_feature_level(FeatureLevel::V0_3)).await {
             Err(error) if error.reason == Reason::CatalogRefused => Ok(false),
             raised => raised.map(|()| true),
         }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use meridian_metadata::catalog::{BILLING, BillingChange, Change, INVOICE_NUMBERS, Outcome};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{BillingChange, Change, Outcome};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
@@ -28,7 +29,7 @@ impl Billing {
         expected_version: Option<u64>,
     ) -> Result<Done, ApiError> {
         self.check_readable()?;
-        self.gateway().raise_feature_level(BILLING).await?;
+        self.gateway().raise_feature_level(FeatureLevel::Billing).await?;
         match self.gateway().commit_change(Change::billing(change, expected_version)).await? {
             Outcome::BillingChanged { changed, revision, first_number } => {
                 if self.catalog().state().revision() < revision {
@@ -58,7 +59,7 @@ impl Billing {
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
-        self.gateway().raise_feature_level(INVOICE_NUMBERS).await?;
+        self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         let restored = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored);
         Ok(v1::RestoreInvoiceNumbersResponse { changed: self.change_billing(change, None).await?.changed })
@@ -67,7 +68,7 @@ impl Billing {
     /// Takes something away. False: it was not there, as nothing is below the feature level, which is not raised for that.
     pub(super) async fn drop_billing(&self, change: BillingChange) -> Result<bool, ApiError> {
         self.check_readable()?;
-        if self.catalog().state().feature_level() < BILLING {
+        if !self.catalog().state().has_level(FeatureLevel::Billing) {
             return Ok(false);
         }
         Ok(self.change_billing(change, None).await?.changed)

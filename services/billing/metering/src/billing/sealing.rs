@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_ledger::Books;
 use meridian_metadata::catalog::{
-    BILLING_COMMAND_BYTES, BillingChange, Catalog, FINAL_INVOICES, OrganisationRow, invoice_number,
-};
+    BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number};
 use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message as _, Reason, v1};
@@ -177,7 +177,7 @@ impl Billing {
         }
         let month = self.metered_month(&self.catalog().state(), &month)?;
         if is_final {
-            self.gateway().raise_feature_level(FINAL_INVOICES).await?;
+            self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
         let wanted = Arc::new(Wanted { month, organisation, early, is_final });
         let (mut answer, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));

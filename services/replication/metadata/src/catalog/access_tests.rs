@@ -2,6 +2,7 @@
 
 use meridian_access::{ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Proof, Salt, ScramHash, StoredKey};
 
+use crate::catalog::FeatureLevel;
 use super::*;
 
 fn who(name: &str) -> PrincipalName {
@@ -147,12 +148,12 @@ fn what_has_nothing_to_hold_on_to_is_refused() {
         Err(RefusalCode::TenantInUse)
     );
 
-    catalog.feature_level = GROUPS - 1;
+    catalog.feature_level = FeatureLevel::Groups.number() - 1;
     for (resource, expected) in [("default/x@y", Err(RefusalCode::FeatureLevel)), ("default/x", Ok(true))] {
         let one = AccessChange::CreateGrant(grant("user:bob", "consumer", resource));
         assert_eq!(change(&mut catalog, 9, one), expected, "{resource}");
     }
-    catalog.feature_level = ACCESS - 1;
+    catalog.feature_level = FeatureLevel::Access.number() - 1;
     assert_eq!(change(&mut catalog, 9, account("service:x")), Err(RefusalCode::FeatureLevel));
 }
 
@@ -164,14 +165,14 @@ fn each_key_of_an_account_proves_itself_that_was_made_once_all_nodes_knew_scram(
         let scram = Some(Box::new(secret(id).verifiers(&billing)));
         AccessChange::CreateApiKey(StoredKey { scram, ..key(id, "service:billing", None) })
     };
-    catalog.feature_level = SCRAM - 1;
+    catalog.feature_level = FeatureLevel::Scram.number() - 1;
     change(&mut catalog, 9, account("service:billing")).unwrap();
     assert_eq!(change(&mut catalog, 9, for_scram(2)), Err(RefusalCode::FeatureLevel));
     assert_eq!(
         change(&mut catalog, 9, AccessChange::CreateApiKey(key(2, "service:billing", None))),
         Ok(true)
     );
-    catalog.feature_level = SCRAM;
+    catalog.feature_level = FeatureLevel::Scram.number();
     for one in [for_scram(3), for_scram(4), for_scram(5), AccessChange::RevokeApiKey(KeyId(5))] {
         assert_eq!(change(&mut catalog, 9, one), Ok(true));
     }

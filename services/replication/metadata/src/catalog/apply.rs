@@ -8,6 +8,7 @@ use meridian_types::{
     ClusterUuid, Incarnation, RegionId, StreamId, StreamName, TenantId, TenantName, Timestamp, counted,
 };
 
+use crate::catalog::FeatureLevel;
 use super::access_changes::own_tenant;
 use super::audit::change_audit;
 use super::billing_changes::{billing_level, change_billing};
@@ -21,7 +22,7 @@ use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{Answered, Catalog, Founded, REMEMBERED};
-use super::{AUDIT, DELETIONS_KEPT, DROPS, MAX_FEATURE_LEVEL, NODES_CHANGE, STREAM_IDS_DIFFER};
+use super::MAX_FEATURE_LEVEL;
 
 /// Clusters begin to count their streams at one of so many numbers, so far apart.
 const CLUSTERS: u64 = 1_000_000;
@@ -31,21 +32,21 @@ const STREAMS_APART: u64 = 1_000;
 const GROWTHS: usize = 16;
 
 /// The level from which on a command may be applied. A command that a later build adds takes the next level.
-fn level_of(change: &Change) -> u32 {
+fn level_of(change: &Change) -> FeatureLevel {
     match change {
         Change::CreateStream(CreateStream { settings, .. })
         | Change::UpdateStream(UpdateStream { settings, .. }) => settings.level(),
-        Change::TrimStream(_) => DROPS,
-        Change::NoteTrimTimes(_) => super::TRIM_TIMES,
-        Change::PutShareGroup(_) => super::GROUP_SCOPE_CHANGES,
+        Change::TrimStream(_) => FeatureLevel::Retention,
+        Change::NoteTrimTimes(_) => FeatureLevel::V0_3,
+        Change::PutShareGroup(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)
-        | Change::RaiseFeatureLevel(_) => 1,
-        Change::RemoveNode(_) | Change::RestoreRegion(_) => NODES_CHANGE,
-        Change::SettleDeletion(_) => DELETIONS_KEPT,
+        | Change::RaiseFeatureLevel(_) => FeatureLevel::Initial,
+        Change::RemoveNode(_) | Change::RestoreRegion(_) => FeatureLevel::NodeChanges,
+        Change::SettleDeletion(_) => FeatureLevel::Deletions,
         Change::ChangeAccess(change) => change.level(),
-        Change::Audit(_) => AUDIT,
+        Change::Audit(_) => FeatureLevel::Audit,
         Change::Billing(command) => billing_level(command),
     }
 }
@@ -53,7 +54,7 @@ fn level_of(change: &Change) -> u32 {
 /// The id of a cluster's first stream. Most clusters have others, so that a cursor of one that is lost is refused by the one that its backup was
 /// brought back to.
 fn first_stream(cluster: ClusterUuid, feature_level: u32) -> u64 {
-    if feature_level < STREAM_IDS_DIFFER {
+    if feature_level < FeatureLevel::MinRegions.number() {
         return 1;
     }
     let (high, _) = cluster.0.as_u64_pair();
@@ -92,7 +93,7 @@ impl Catalog {
                 "the cluster is not bootstrapped yet; wait for its founders to start",
             ));
         }
-        let needs = level_of(change);
+        let needs = level_of(change).number();
         if needs > self.feature_level {
             return Err(refuse(
                 Code::FeatureLevel,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use meridian_access::Role;
 
+use crate::catalog::FeatureLevel;
 use super::*;
 
 /// Through the bytes that are logged.
@@ -85,7 +86,7 @@ fn no_more_wait_than_there_is_room_for() {
 #[test]
 fn what_earlier_builds_do_not_know_waits_for_their_upgrade() {
     let mut catalog = founded();
-    catalog.feature_level = AUDIT - 1;
+    catalog.feature_level = FeatureLevel::Audit.number() - 1;
     let grant = |role| meridian_access::Grant {
         principal: "user:ada".parse().unwrap(),
         role,

@@ -10,6 +10,7 @@ use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
+use crate::catalog::FeatureLevel;
 use super::billing::{Billing, CardRow};
 use super::command::BillingChange;
 use super::fields::{check_labels, check_name};
@@ -19,7 +20,6 @@ use super::quotas::{delete_quota, put_quota};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
-use super::{BILLING, INVOICE_NUMBERS};
 
 /// The longest text of a rate card, in bytes.
 pub const CARD_BYTES: usize = 64 * 1024;
@@ -41,10 +41,10 @@ pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
 }
 
 /// The feature level that a billing command requires.
-pub(super) fn billing_level(command: &v1::CatalogBilling) -> u32 {
+pub(super) fn billing_level(command: &v1::CatalogBilling) -> FeatureLevel {
     match command.change {
-        Some(BillingChange::ContinueNumbers(_)) => INVOICE_NUMBERS,
-        _ => BILLING,
+        Some(BillingChange::ContinueNumbers(_)) => FeatureLevel::V0_3,
+        _ => FeatureLevel::Billing,
     }
 }
 

@@ -3,6 +3,7 @@
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::catalog::FeatureLevel;
 use super::*;
 
 /// Through the bytes that are logged. A refusal must leave the state as it was, and a snapshot must say all of it.
@@ -109,7 +110,7 @@ fn until_something_is_agreed_a_snapshot_is_as_earlier_builds_write_it() {
     access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
     assert_eq!(v1::CatalogState::decode(catalog.snapshot()).unwrap().billing, None);
 
-    catalog.feature_level = BILLING - 1;
+    catalog.feature_level = FeatureLevel::Billing.number() - 1;
     let start = BillingChange::StartMetering(1000);
     assert_eq!(bill(&mut catalog, start), Err(RefusalCode::FeatureLevel));
     let grant = AccessChange::CreateGrant("user:ada billing cluster".parse().unwrap());
@@ -374,7 +375,7 @@ fn only_commands_of_billing_may_be_large() {
 #[test]
 fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
     let mut catalog = with_tenants(&[]);
-    catalog.feature_level = INVOICE_NUMBERS;
+    catalog.feature_level = FeatureLevel::V0_3.number();
     let balance =
         |month: &str| Some(v1::OpeningBalance { invoiced_through: month.into(), ..Default::default() });
     let restore = |month: &str| {

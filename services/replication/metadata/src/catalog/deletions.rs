@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use meridian_types::{Cursor, RegionId, Timestamp};
 
-use super::DELETIONS_KEPT;
+use crate::catalog::FeatureLevel;
 use super::command::SettleDeletion;
 use super::refusal::malformed;
 use super::reply::{Outcome, Reply};
@@ -18,7 +18,7 @@ use super::state::Catalog;
 
 /// Remembers a deletion, which nobody has heard of yet.
 pub(super) fn note_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {
-    if catalog.feature_level < DELETIONS_KEPT {
+    if !catalog.has_level(FeatureLevel::Deletions) {
         return;
     }
     let unheard = catalog.nodes().map(|node| (node.id, node.region)).collect();

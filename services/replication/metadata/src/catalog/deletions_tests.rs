@@ -1,5 +1,6 @@
 //! Deletions are remembered until every node has heard of them.
 
+use crate::catalog::FeatureLevel;
 use super::*;
 
 /// Node 2 of region 2 is cut off when a stream is deleted and created again.
@@ -53,7 +54,7 @@ fn a_deletion_is_remembered_until_every_node_has_heard_of_it() {
 #[test]
 fn deletions_are_not_remembered_where_some_nodes_could_not() {
     let mut catalog = Catalog::default();
-    let old = Genesis { feature_level: NODES_CHANGE, ..genesis() };
+    let old = Genesis { feature_level: FeatureLevel::NodeChanges.number(), ..genesis() };
     catalog.apply(at(1, Change::Genesis(old))).unwrap();
     catalog.apply(at(5, create("orders", 4))).unwrap();
     catalog.apply(at(6, Change::DeleteStream(StreamId(1)))).unwrap();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId};
 
-use super::DROPS;
+use crate::catalog::FeatureLevel;
 use super::refusal::malformed;
 use super::reply::{Outcome, Reply};
 use super::rows::Deletion;
@@ -40,7 +40,7 @@ impl Catalog {
 
     /// What a region keeps of a stream. Of one that this copy of the catalog does not know yet: everything.
     pub fn keeping(&self, stream: StreamId, region: RegionId) -> Keeping {
-        if self.feature_level < DROPS {
+        if !self.has_level(FeatureLevel::Retention) {
             return Keeping::default();
         }
         if let Some(row) = self.stream(stream) {

@@ -1,5 +1,6 @@
 //! What regions keep of a stream, and that nothing goes that somebody still decides about.
 
+use crate::catalog::FeatureLevel;
 use super::*;
 
 const US: RegionId = RegionId(1);
@@ -115,7 +116,7 @@ fn nothing_is_dropped_where_some_nodes_could_not_read_what_is_left() {
     let settle = SettleDeletion { stream: StreamId(2), heard, decided: None };
     catalog.apply(at(1, Change::SettleDeletion(settle))).unwrap();
     assert!(catalog.keeping(StreamId(2), US).deleted);
-    catalog.feature_level = DROPS - 1;
+    catalog.feature_level = FeatureLevel::Retention.number() - 1;
     assert_eq!(catalog.keeping(StreamId(2), US), Keeping::default());
     for early in [update(with_retention(&[])), Change::TrimStream(cursor(1, &[]))] {
         assert_eq!(code(catalog.apply(at(2, early))), RefusalCode::FeatureLevel);

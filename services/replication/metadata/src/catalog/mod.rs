@@ -14,6 +14,7 @@ mod billing_changes;
 mod command;
 mod convert;
 mod deletions;
+mod feature_level;
 mod fields;
 mod keeping;
 mod machine;
@@ -57,73 +58,9 @@ pub use rows::{
     Deletion, NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamRow, StreamSettings, TenantRow,
 };
 pub use share_groups::ShareGroups;
+pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use state::Catalog;
 pub use trim_times::TrimTimes;
 
-/// The highest feature level that this build knows. A new command, or a new field that changes what one does, takes the
-/// next level and is refused below it.
-pub const MAX_FEATURE_LEVEL: u32 = 13;
-
-/// From this feature level on nodes are added to a founded cluster and removed from it.
-pub const NODES_CHANGE: u32 = 2;
-
-/// From this feature level on deletions are remembered until every node has heard of them.
-pub const DELETIONS_KEPT: u32 = 3;
-
-/// From this feature level on the catalog says who may do what.
-pub const ACCESS: u32 = 4;
-
-/// From this feature level on there is an audit stream, and a role to read it.
-pub const AUDIT: u32 = 5;
-
-/// From this feature level on regions drop events: those that a stream does not keep any more, and those of deleted streams.
-pub const DROPS: u32 = 6;
-
-/// From this feature level on a stream may say in how many regions its events are to be before they are acknowledged.
-pub const MIN_REGIONS: u32 = 7;
-
-/// From this feature level on shards' logs keep consumer groups, and somebody may be granted to act as one group alone.
-pub const GROUPS: u32 = 8;
-
-/// From this feature level on a new API key is kept with what SCRAM needs.
-pub const SCRAM: u32 = 9;
-
-/// From this feature level on lanes have batches of transactions, and their markers.
-pub const TRANSACTIONS: u32 = 10;
-
-/// From this feature level on a stream takes events above 1 MiB, if a label says so. Publishes look at the level, and commands do not: the
-/// catalog has taken any label before, and must go on to judge those commands as it did.
-pub const LARGE_EVENTS: u32 = 11;
-
-/// From this feature level on usage may be metered, and there are organisations, quotas, budgets, rate cards, and a role for them.
-pub const BILLING: u32 = 12;
-
-/// From this feature level on an invoice can be final, and bill a commitment before its last month.
-pub const FINAL_INVOICES: u32 = 13;
-
-/// From this feature level on a regional group can be made global.
-pub const GROUP_SCOPE_CHANGES: u32 = 13;
-
-/// From this feature level on a queue can redrive a dropped event from the content of its dead letter.
-pub const REDRIVE_FROM_LETTERS: u32 = 13;
-
-/// From this feature level on the catalog records when trimmed events were stored.
-pub const TRIM_TIMES: u32 = 13;
-
-/// From this feature level on a cluster can continue the invoice numbers of another one.
-pub const INVOICE_NUMBERS: u32 = 13;
-
-/// From this feature level on a principal can have a home tenant, and a service account's description can be cleared.
-pub const HOME_TENANTS: u32 = 13;
-
-/// From this feature level on a stream, a group or a queue can be protected against deletion.
-pub const DELETION_PROTECTION: u32 = 13;
-
-/// From this feature level on a node can take the addresses of a node that is being replaced.
-pub const ADDRESS_REUSE: u32 = 13;
-
 /// The largest command of billing, in bytes: an invoice for thousands of tenants is one.
 pub const BILLING_COMMAND_BYTES: usize = 4 * 1024 * 1024;
-
-/// A cluster that is founded at this feature level or a later one has ids of streams that most others do not have.
-pub const STREAM_IDS_DIFFER: u32 = 7;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use meridian_types::NodeId;
 
+use crate::catalog::FeatureLevel;
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
-use super::{ADDRESS_REUSE, NODES_CHANGE};
 
 /// The longest address in bytes: a DNS name, a scheme and a port.
 const ADDRESS_BYTES: usize = 300;
@@ -81,10 +81,10 @@ impl Catalog {
                 format!("node {} is in region {} and cannot move to another region", node.id, known.region),
             )),
             Some(_) => Ok(()),
-            None if self.feature_level < NODES_CHANGE => Err(refuse(
+            None if !self.has_level(FeatureLevel::NodeChanges) => Err(refuse(
                 Code::FeatureLevel,
                 format!(
-                    "adding a node needs feature level {NODES_CHANGE}, but the cluster is at level {}; \
+                    "adding a node needs feature level 2, but the cluster is at level {}; \
                      upgrade every node, then raise the feature level",
                     self.feature_level
                 ),
@@ -130,7 +130,7 @@ impl Catalog {
     /// Two nodes under one address would answer for each other. A node that is being replaced has given up its addresses.
     fn check_addresses(&self, node: &NodeRow) -> Result<(), Refusal> {
         // Builds that know no higher level apply what is below it without this check.
-        if self.feature_level < NODES_CHANGE {
+        if !self.has_level(FeatureLevel::NodeChanges) {
             return Ok(());
         }
         if node.peer_address == node.client_address {
@@ -140,7 +140,7 @@ impl Catalog {
             )));
         }
         let is_replaced = |id: NodeId| {
-            self.feature_level >= ADDRESS_REUSE
+            self.has_level(FeatureLevel::V0_3)
                 && (node.replaces == Some(id) || self.nodes().any(|row| row.replaces == Some(id)))
         };
         for address in [&node.peer_address, &node.client_address] {
@@ -227,7 +227,7 @@ mod tests {
             let replaces = replaces.map(NodeId);
             Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..row(id, 1) })
         };
-        apply(Change::Genesis(Genesis { feature_level: ADDRESS_REUSE - 1, ..genesis(&[1]) })).unwrap();
+        apply(Change::Genesis(Genesis { feature_level: FeatureLevel::V0_3.number() - 1, ..genesis(&[1]) })).unwrap();
         apply(Change::RegisterNode(row(3, 1))).unwrap();
         assert_eq!(
             apply(at_address_of(4, 3, Some(3))),
@@ -235,7 +235,7 @@ mod tests {
             "as older releases judge it"
         );
 
-        apply(Change::RaiseFeatureLevel(ADDRESS_REUSE)).unwrap();
+        apply(Change::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
         assert_eq!(apply(at_address_of(4, 3, None)), Err(Code::AddressTaken));
         assert_eq!(apply(at_address_of(4, 1, Some(3))), Err(Code::AddressTaken), "node 1 stays");
         assert_eq!(apply(at_address_of(4, 3, Some(3))), Ok(()));

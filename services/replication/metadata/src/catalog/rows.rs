@@ -9,8 +9,8 @@ use meridian_types::{
     StreamId, StreamName, TenantId, TenantName, Timestamp,
 };
 
+use crate::catalog::FeatureLevel;
 use super::past::Past;
-use super::{DELETION_PROTECTION, DROPS, MIN_REGIONS};
 
 /// A failure domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,6 +98,13 @@ pub struct NodeRow {
     pub replaces: Option<NodeId>,
 }
 
+impl NodeRow {
+    /// Whether the node's release knows `level`.
+    pub fn supports(&self, level: FeatureLevel) -> bool {
+        self.max_feature_level >= level.number()
+    }
+}
+
 /// A tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantRow {
@@ -153,12 +160,12 @@ impl StreamSettings {
     }
 
     /// The feature level from which on every node can act on them.
-    pub fn level(&self) -> u32 {
+    pub fn level(&self) -> FeatureLevel {
         match self {
-            Self { deletion_protection: true, .. } => DELETION_PROTECTION,
-            Self { min_regions: 1.., .. } => MIN_REGIONS,
-            _ if self.have_retention() => DROPS,
-            _ => 1,
+            Self { deletion_protection: true, .. } => FeatureLevel::V0_3,
+            Self { min_regions: 1.., .. } => FeatureLevel::MinRegions,
+            _ if self.have_retention() => FeatureLevel::Retention,
+            _ => FeatureLevel::Initial,
         }
     }
 

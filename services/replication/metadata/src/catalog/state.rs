@@ -12,6 +12,7 @@ use meridian_types::{
 };
 use rpds::RedBlackTreeMapSync;
 
+use super::feature_level::FeatureLevel;
 use super::access::Access;
 use super::billing::Billing;
 use super::command::RequestId;
@@ -87,6 +88,11 @@ impl Catalog {
     /// The commands of higher levels are refused.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// Whether the cluster has reached `level`.
+    pub fn has_level(&self, level: FeatureLevel) -> bool {
+        self.feature_level >= level.number()
     }
 
     /// How many commands were done.

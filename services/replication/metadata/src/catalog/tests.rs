@@ -22,6 +22,7 @@ use prost::Message as _;
 use std::sync::Arc;
 use uuid::Uuid;
 
+use crate::catalog::FeatureLevel;
 use super::*;
 use crate::machine::Machine;
 
@@ -90,7 +91,7 @@ fn streams_of_two_clusters_have_different_ids() {
     let (one, other) = ("6f71486f-ab92-4814-8514-c13f427dfde7", "00318c3e-bba2-4fca-b528-5c03d70f69da");
     let ids = [first(one, MAX_FEATURE_LEVEL), first(other, MAX_FEATURE_LEVEL)];
     assert_eq!(ids, [695_087_001, 247_166_001]);
-    assert_eq!(first(one, STREAM_IDS_DIFFER - 1), 1, "as nodes of earlier releases have it");
+    assert_eq!(first(one, FeatureLevel::MinRegions.number() - 1), 1, "as nodes of earlier releases have it");
 }
 
 #[test]

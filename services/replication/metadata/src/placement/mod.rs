@@ -24,5 +24,4 @@ pub use command::{Change, Command, Found, Join};
 pub use machine::reply_from_bytes;
 pub use reply::{Outcome, Refusal, RefusalCode, Reply};
 pub use rows::{Elected, Founded, Move, NodeRow, NodeState, ShardRow, Skip, majority};
-pub use skips::SKIPS_LEVEL;
 pub use state::Placement;

@@ -5,13 +5,10 @@
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::v1;
 
+use crate::catalog::FeatureLevel;
 use super::reply::{Refusal, malformed};
 use super::rows::Skip;
 use super::state::Placement;
-
-/// The feature level that every node of a region must support before its placement records a [`Skip`]. The cluster's own level cannot be
-/// the condition: raising it needs a majority of the catalog.
-pub const SKIPS_LEVEL: u32 = 13;
 
 impl Placement {
     /// All skipped transactions, by lane and offset.
@@ -31,7 +28,7 @@ impl Placement {
 
     /// Whether a node that supports at most this feature level can apply this region's log.
     pub fn is_readable_at(&self, max_feature_level: u32) -> bool {
-        !self.has_skipped || max_feature_level >= SKIPS_LEVEL
+        !self.has_skipped || max_feature_level >= FeatureLevel::V0_3.number()
     }
 
     /// Merges, so that a repeated or late proposal never takes anything back.

@@ -1,0 +1,43 @@
+//! Feature levels. A cluster uses a feature only after all of its nodes support the feature's level.
+
+/// The feature levels that this build knows. Each release from 0.3 on adds one level, named after the release.
+///
+/// The catalog rejects a command below its level. Stored data and messages contain the level's number, because a node can report a
+/// level that this build does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FeatureLevel {
+    Initial = 1,
+    /// Nodes can be added to a running cluster and removed from it.
+    NodeChanges = 2,
+    /// The catalog remembers a deleted stream until every node has applied the deletion.
+    Deletions = 3,
+    /// Tenants, principals and grants.
+    Access = 4,
+    /// The audit stream and the auditor role.
+    Audit = 5,
+    /// Regions delete events: by retention, by a trim, and those of deleted streams.
+    Retention = 6,
+    /// The stream setting `min_regions`. A cluster that is bootstrapped at this level or later derives its stream IDs from its UUID.
+    MinRegions = 7,
+    /// Consumer groups, work queues, and grants on a single group.
+    Groups = 8,
+    /// New API keys are stored with SCRAM credentials.
+    Scram = 9,
+    /// Transactional batches and their markers.
+    Transactions = 10,
+    /// Events over 1 MiB. Only publishes check this level: the catalog accepted any label before, and its log must replay unchanged.
+    LargeEvents = 11,
+    /// Metering, organisations, quotas, budgets, rate cards and the billing role.
+    Billing = 12,
+    /// The features of release 0.3, which `docs/operate/upgrading.md` lists.
+    V0_3 = 13,
+}
+
+impl FeatureLevel {
+    pub const fn number(self) -> u32 {
+        self as u32
+    }
+}
+
+/// The number of the highest level that this build knows.
+pub const MAX_FEATURE_LEVEL: u32 = FeatureLevel::V0_3.number();

@@ -105,18 +105,17 @@ impl TelemetrySection {
             OtlpProtocol::Http => "http://127.0.0.1:4318",
         };
         let url = self.endpoint.as_deref().unwrap_or(usual);
+        // Checked first, because the other errors quote the URL.
+        if url.contains('?') || url.split('/').take(3).any(|part| part.contains('@')) {
+            return Err(
+                "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()
+            );
+        }
         let bad =
             |what: &str| format!("{url:?} {what}; expected http://host:port, or https://host:port for TLS");
         let uri: Uri = url.parse().map_err(|_| bad("is not a valid URL"))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
             return Err(bad("does not start with http:// or https://"));
-        }
-        if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) || uri.query().is_some()
-        {
-            // Whoever may see the configuration sees the address.
-            return Err(
-                "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()
-            );
         }
         match (self.protocol, uri.path()) {
             (OtlpProtocol::Http, "" | "/") => format!("{}{TRACES_PATH}", url.trim_end_matches('/'))

@@ -38,9 +38,11 @@ const SEND_WITHIN: Duration = Duration::from_secs(2);
 
 /// The configuration as OpenTelemetry's variables change it.
 pub fn with_environment(config: NodeConfig) -> NodeConfig {
+    // If tracing was not requested, the variables are meant for other programs.
+    let is_requested =
+        config.telemetry.traces || std::env::var("OTEL_TRACES_EXPORTER").is_ok_and(|name| name.trim() == "otlp");
     let (telemetry, useless) = config.telemetry.over(|name| std::env::var(name).ok());
-    // Where nothing is traced they are meant for others.
-    for why in useless.iter().filter(|_| telemetry.traces) {
+    for why in useless.iter().filter(|_| is_requested) {
         tracing::warn!("ignoring an OpenTelemetry environment variable: {why}");
     }
     NodeConfig { telemetry, ..config }

@@ -10,6 +10,7 @@ mod features;
 mod layers;
 mod manifest;
 mod modules;
+mod sizes;
 mod sources;
 mod unused;
 
@@ -17,7 +18,8 @@ pub use circles::{Circle, KNOWN, check_circles, circles};
 pub use features::{FeatureTree, check_features, check_hack_dependents};
 pub use layers::{RULES, Rule, check_layers};
 pub use manifest::Manifest;
-pub use sources::check_source;
+pub use sizes::check_sizes;
+pub use sources::{CORES, check_source};
 pub use unused::{check_unused, check_workspace_dependencies};
 
 /// A rule that was broken.

@@ -19,7 +19,7 @@ const NOT_IN_A_CORE: [&str; 9] = [
 /// What operators read in the log.
 const LOGGED: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
 /// Files that are pure cores: these, and what lies in folders named after them.
-const CORES: &[&str] = &[
+pub const CORES: &[&str] = &[
     "services/log/shard/src/replica",
     "services/log/shard/src/rules",
     "services/log/shard/src/opening",

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use meridian_tidy::{
-    Breach, FeatureTree, KNOWN, Manifest, RULES, check_circles, check_features, check_hack_dependents,
-    check_layers, check_source, check_unused, check_workspace_dependencies, circles,
+    Breach, CORES, FeatureTree, KNOWN, Manifest, RULES, check_circles, check_features, check_hack_dependents,
+    check_layers, check_sizes, check_source, check_unused, check_workspace_dependencies, circles,
 };
 
 /// Cargo runs tests in their crate's folder. Where they were compiled is another matter: a build folder that checkouts share gives each
@@ -106,14 +106,31 @@ fn sources_keep_to_their_form() {
     none(&breaches);
 }
 
-#[test]
-fn files_import_one_way() {
+/// The files of each crate, by its `src` directory.
+fn crates() -> BTreeMap<String, BTreeMap<String, String>> {
     let mut crates: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for (name, text) in sources() {
         if let Some((of, file)) = name.split_once("/src/") {
             crates.entry(format!("{of}/src")).or_default().insert(file.to_owned(), text);
         }
     }
-    let found: Vec<_> = crates.iter().flat_map(|(folder, texts)| circles(folder, texts).unwrap()).collect();
+    crates
+}
+
+#[test]
+fn crates_and_types_stay_within_their_size_limits() {
+    none(&crates().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>());
+}
+
+#[test]
+fn every_listed_core_exists() {
+    for core in CORES {
+        assert!(root().join(core).is_dir() || root().join(format!("{core}.rs")).is_file(), "{core}");
+    }
+}
+
+#[test]
+fn files_import_one_way() {
+    let found: Vec<_> = crates().iter().flat_map(|(folder, texts)| circles(folder, texts).unwrap()).collect();
     none(&check_circles(&found, KNOWN));
 }

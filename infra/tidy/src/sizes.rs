@@ -1,0 +1,78 @@
+//! Limits the size of a crate, and the number of files over which a type is spread.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::Breach;
+
+const MAX_CRATE_LINES: usize = 15_000;
+const MAX_IMPL_FILES: usize = 10;
+
+/// Checks the crate whose `src` directory is `dir`. `files` maps paths below that directory to their text.
+pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Breach> {
+    let mut lines = 0;
+    let mut impl_files: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (path, text) in files.iter().filter(|(path, _)| !is_test_file(path)) {
+        let source = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
+        lines += source.lines().count();
+        for name in source.lines().filter_map(implemented_type) {
+            impl_files.entry(name).or_default().insert(path);
+        }
+    }
+    let mut messages = Vec::new();
+    if lines > MAX_CRATE_LINES {
+        messages.push(format!("{lines} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"));
+    }
+    for (name, paths) in impl_files.iter().filter(|(_, paths)| paths.len() > MAX_IMPL_FILES) {
+        messages.push(format!(
+            "{name} has impl blocks in {} files, but the limit is {MAX_IMPL_FILES}: use functions or a new type",
+            paths.len()
+        ));
+    }
+    messages.into_iter().map(|what| Breach { place: dir.to_owned(), what }).collect()
+}
+
+fn is_test_file(path: &str) -> bool {
+    path.split(['/', '_', '.']).any(|word| word == "tests")
+}
+
+/// The name of the type whose `impl` block starts on this line.
+fn implemented_type(line: &str) -> Option<&str> {
+    let header = line.strip_prefix("impl").filter(|rest| rest.starts_with([' ', '<']))?;
+    let target = match header.rsplit_once(" for ") {
+        Some((_, target)) => target,
+        None => header.split_once("> ").filter(|_| header.starts_with('<')).map_or(header, |(_, rest)| rest),
+    };
+    target.trim_start().split(['<', ' ']).next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn breaches(files: usize, name: &str, text: &str) -> usize {
+        let files = (0..files).map(|index| (format!("{index}{name}.rs"), text.to_owned())).collect();
+        check_sizes("services/x/src", &files).len()
+    }
+
+    #[test]
+    fn finds_the_implemented_type() {
+        for line in ["impl A {", "impl<T: B<C>> A<T> {", "impl<'a> From<B<'a>> for A<'a> {"] {
+            assert_eq!(implemented_type(line), Some("A"), "{line}");
+        }
+        assert_eq!(implemented_type("implies"), None);
+    }
+
+    #[test]
+    fn limits_impl_files() {
+        assert_eq!(breaches(MAX_IMPL_FILES, "", "impl A {}\nimpl B for A {}\n"), 0);
+        assert_eq!(breaches(MAX_IMPL_FILES + 1, "", "impl A {}\n"), 1);
+    }
+
+    #[test]
+    fn counts_only_non_test_lines() {
+        let long = "\n".repeat(MAX_CRATE_LINES + 1);
+        assert_eq!(breaches(1, "", &long), 1);
+        assert_eq!(breaches(1, "_tests", &long), 0);
+        assert_eq!(breaches(1, "", &format!("#[cfg(test)]\nmod tests {{{long}")), 0);
+    }
+}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The Go client's speed as a share of the Rust client's: both publish the same file to one node of this machine, in turns.
-# MERIDIAN_BIN is a release build. EVENTS (1000000) of 100 bytes, TURNS (5).
+# Measures the Go client's throughput relative to the Rust client's. They take turns publishing the same file to one local node.
+# MERIDIAN_BIN must be a release build. EVENTS is the number of 100-byte events (default 1000000), TURNS the number of runs (default 5).
 set -euo pipefail
 cd "$(dirname "$0")/../services/sdk/go"
 : "${MERIDIAN_BIN:?a release build of meridian}"
@@ -18,7 +18,7 @@ export MERIDIAN_CLUSTER=$folder/world/cluster.json
 "$MERIDIAN_BIN" stream create bench --partitions 4 >/dev/null
 for ((turn = 0; turn < ${TURNS:-5}; turn++)); do
     go=$("$folder/bench" bench "$folder/events")
-    # published 5 events (1 KiB) to bench in 2 ms, 2,185 a second; …
+    # Parses output such as: published 5 events (1 KiB) to bench in 2 ms, 2,185 a second; …
     rust=$("$MERIDIAN_BIN" publish bench --file "$folder/events" --text 2>&1 | sed -nE 's/.*, ([0-9,]+) a second.*/\1/p' | tr -d ,)
     echo "$go $rust"
 done | awk '{ print "Go", $1, "Rust", $2, "events a second, ratio", $1 / $2; ratio[NR] = $1 / $2 }

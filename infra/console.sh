@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../services/console/web"
 
 built=dist/index.html
 newer() {
-    # What is generated or for tests is no source, and the folder itself changes with each build.
+    # Ignore generated files, tests, and the directory itself, whose modification time changes with each build.
     find . ../../../proto ../../../docs/reference/errors.md \
         \( -path ./node_modules -o -path ./dist -o -path ./src/gen -o -path ./dev -o -path ./e2e \) -prune -o ! -path . -newer "$built" -print -quit
 }
@@ -20,7 +20,7 @@ if ! node -e 'const [major, minor] = process.versions.node.split("."); process.e
 fi
 echo 'console: building the web console'
 [[ node_modules/.package-lock.json -nt package-lock.json ]] || npm ci --no-audit --no-fund
-# What is cut short leaves no half of it behind.
+# Build into a temporary directory, so that an interrupted build leaves no partial output.
 npm run --silent build -- --outDir node_modules/.dist --emptyOutDir --logLevel warn
 rm -rf dist
 mv node_modules/.dist dist

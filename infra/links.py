@@ -17,18 +17,18 @@ FENCE = re.compile(r"^ *(```|~~~)")
 HEADING = re.compile(r"^#{1,6} +(.+?) *#*$")
 LINK = re.compile(r"\]\(<?([^)\s>]+)>?(?: \"[^\"]*\")?\)")
 PAGE = re.compile(r"\b(docs/[\w/-]+\.md)\b(?:#([\w-]+))?")
-ELSEWHERE = re.compile(r"^[a-z][a-z0-9+.-]*:")
+URL_SCHEME = re.compile(r"^[a-z][a-z0-9+.-]*:")
 
 
 def files(*patterns: str) -> list[Path]:
-    """The files that git has, or would take."""
+    """Lists the matching files that git tracks or does not ignore."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *patterns]
     names = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     return [path for name in sorted(set(names.split("\0"))) if name and (path := ROOT / name).is_file()]
 
 
-def prose(page: Path) -> Iterator[tuple[int, str]]:
-    """A page's lines with their numbers, without blocks of code."""
+def prose_lines(page: Path) -> Iterator[tuple[int, str]]:
+    """Yields a page's lines with their numbers, skipping code blocks."""
     in_code = False
     for number, line in enumerate(page.read_text("utf-8").splitlines(), 1):
         if FENCE.match(line):
@@ -39,33 +39,33 @@ def prose(page: Path) -> Iterator[tuple[int, str]]:
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """What GitHub makes of a page's headings."""
-    found: set[str] = set()
-    for _, line in prose(page):
+    """Returns the anchors that GitHub generates for a page's headings."""
+    slugs: set[str] = set()
+    for _, line in prose_lines(page):
         if heading := HEADING.match(line):
             text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", heading[1]).lower()
             slug = re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
             count = 0
-            while (unique := f"{slug}-{count}" if count else slug) in found:
+            while (unique := f"{slug}-{count}" if count else slug) in slugs:
                 count += 1
-            found.add(unique)
-    return found
+            slugs.add(unique)
+    return slugs
 
 
-def faults_of_page(page: Path) -> Iterator[str]:
-    for number, line in prose(page):
+def page_errors(page: Path) -> Iterator[str]:
+    for number, line in prose_lines(page):
         for target in LINK.findall(re.sub(r"`[^`]*`", "", line)):
-            if ELSEWHERE.match(target):
+            if URL_SCHEME.match(target):
                 continue
             name, _, anchor = target.partition("#")
-            where = (page.parent / name).resolve() if name else page
-            if not where.exists():
+            destination = (page.parent / name).resolve() if name else page
+            if not destination.exists():
                 yield f"{page.relative_to(ROOT)}:{number}: there is no {target}"
-            elif anchor and where.suffix == ".md" and anchor not in anchors(where):
+            elif anchor and destination.suffix == ".md" and anchor not in anchors(destination):
                 yield f"{page.relative_to(ROOT)}:{number}: {name or 'this page'} has no heading for #{anchor}"
 
 
-def faults_of_source(source: Path) -> Iterator[str]:
+def source_errors(source: Path) -> Iterator[str]:
     for number, line in enumerate(source.read_text("utf-8", errors="replace").splitlines(), 1):
         for name, anchor in PAGE.findall(line):
             if not (ROOT / name).is_file():
@@ -77,10 +77,10 @@ def faults_of_source(source: Path) -> Iterator[str]:
 def main() -> int:
     pages = files("*.md")
     sources = files("*.rs", "*.go", "*.proto", "*.toml", "*.tf", "*.yml", "*.sh", "*.service", "Makefile")
-    faults = [fault for page in pages for fault in faults_of_page(page)]
-    faults += [fault for source in sources for fault in faults_of_source(source)]
-    print(*faults or [f"checked the links of {len(pages)} pages"], sep="\n")
-    return 1 if faults else 0
+    errors = [error for page in pages for error in page_errors(page)]
+    errors += [error for source in sources for error in source_errors(source)]
+    print(*errors or [f"checked the links of {len(pages)} pages"], sep="\n")
+    return 1 if errors else 0
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ root=$PWD
 venv=$(realpath -m "${MERIDIAN_BUILD:-$HOME/.cache/meridian}/linters")
 status=0
 
-# Its text is part of each machine's user data, so even a new comment can make Terraform replace machines.
+# This script is embedded in each machine's user data, so even a new comment can make Terraform replace machines.
 machine_script=terraform/modules/region/machine.sh
 example=services/sdk/examples/python
 kafka_tests=services/api/kafka/clients/python
@@ -33,7 +33,7 @@ done <<<"$files"
 
 if infra/package/tools.sh shellcheck=shellcheck; then
     shellcheck --external-sources --source-path=SCRIPTDIR "${shell_files[@]}" || status=1
-    # It sources a file that exists only on those machines, and that file sets PACKAGE.
+    # The script sources a file that exists only on the provisioned machines, and that file sets PACKAGE.
     shellcheck --exclude=SC1091,SC2153 "$machine_script" || status=1
 else
     echo 'SKIPPED: shellcheck: installation failed'
@@ -51,7 +51,7 @@ if [[ "$(cat "$venv/installed" 2>/dev/null)" != "$requirements" ]]; then
 fi
 export PATH=$venv/bin:$PATH RUFF_NO_CACHE=true
 
-# Both take FOLDER FILE… and use the pyproject.toml in FOLDER.
+# run_ruff and run_mypy take DIRECTORY FILE… and use the pyproject.toml in DIRECTORY.
 run_ruff() {
     env -C "$1" ruff check --quiet --config pyproject.toml "${@:2}" || status=1
     env -C "$1" ruff format --quiet --config pyproject.toml --check --diff "${@:2}" || status=1

@@ -1,16 +1,15 @@
 #!/usr/bin/env bash
 # Compiles RocksDB once into $MERIDIAN_BUILD/rocksdb/librocksdb.a. Release builds link it, through ROCKSDB_LIB_DIR (see the Makefile).
 # Development builds use it only if infra/rocksdb-dev.sh finds no prebuilt library.
-# The sources, their list and the flags are the crate's own. Several sources are compiled as one unit, since each alone
-# spends most of its time on the same headers, and those that most units share are parsed once: a third of the time for the
-# same library.
-# A stamp beside the library names what it was built from; it is built again only when that changes.
+# The sources, their list and the flags come from the librocksdb-sys crate. Header parsing dominates the compile time, so several sources
+# are compiled as one unit and the most common headers are precompiled. This takes a third of the time.
+# A stamp file next to the library records its inputs. The library is rebuilt only when they change.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 build=${MERIDIAN_BUILD:-$HOME/.cache/meridian}
 lib=$build/rocksdb
-# Bytes of sources in one unit: larger ones save little more, and take over a gigabyte of memory each.
+# Source bytes per compilation unit. Larger units save little more time, and take over a gigabyte of memory each.
 unit_bytes=${ROCKSDB_UNIT_BYTES:-200000}
 
 version_of() { awk -v name="name = \"$1\"" '$0 == name { getline; gsub(/version = |"/, ""); print; exit }' Cargo.lock; }
@@ -21,7 +20,7 @@ flags=(-O2 -std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstd
     -DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX
     -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
     -DROCKSDB_RANGESYNC_PRESENT)
-# The processors that .cargo/config.toml compiles for; these have crc32c in hardware.
+# Target the same processors as .cargo/config.toml. They support crc32c in hardware.
 case "$(uname -m)" in
     x86_64) flags+=(-march=x86-64-v2) ;;
     aarch64) flags+=(-march=armv8-a+crc+crypto) ;;
@@ -35,7 +34,7 @@ exec 9>"$lib/lock"
 flock 9
 up_to_date && exit 0
 
-# Where cargo keeps a package's sources.
+# Prints the directory in which cargo stores a package's sources.
 sources_of() {
     python3 -c '
 import json, pathlib, sys
@@ -47,13 +46,13 @@ metadata=$(cargo metadata --quiet --locked --format-version 1 --filter-platform 
 crate=$(sources_of librocksdb-sys)
 lz4=$(sources_of lz4-sys)
 
-# What an interrupted build had done is used again, if it was one of the same.
+# Reuse the objects of an interrupted build if it had the same inputs.
 work=$build/rocksdb-build
 [[ "$(cat "$work/stamp" 2>/dev/null)" == "$stamp" ]] || rm -rf "$work"
 mkdir -p "$work"
 printf '%s' "$stamp" >"$work/stamp"
 
-# One unit a line: its sources, neighbours beside each other, as they share the most headers.
+# List one compilation unit per line. Neighbouring sources are grouped, because they share the most headers.
 {
     grep -v -x -F util/build_version.cc "$crate/rocksdb_lib_sources.txt" | sed 's|^|rocksdb/|'
     echo build_version.cc
@@ -65,14 +64,14 @@ done | awk -v most="$unit_bytes" '
     END { print line }' >"$work/units"
 units=$(wc -l <"$work/units")
 
-# The compiler takes parsed headers only as the first of all: they stand where the flags have cstdint, and include it.
+# A precompiled header must be the first include, so it replaces cstdint in the flags and includes cstdint itself.
 shared=$work/shared.h
 includes=(-I"$crate" -I"$crate/rocksdb/include" -I"$crate/rocksdb" -I"$lz4/liblz4/lib")
 compile() {
     c++ "${flags[@]/#cstdint/$shared}" "${includes[@]}" "$@"
 }
 
-# Sources that can't share a unit (two that name a thing of their own alike) are compiled one by one.
+# Compiles a unit. Sources that cannot share a unit, because their file-local names collide, are compiled one by one.
 compile_unit() {
     local number=$1 source sources
     [[ ! -f "$work/$number.done" ]] || return 0

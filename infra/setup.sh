@@ -23,13 +23,13 @@ command -v mold >/dev/null || missing+=(mold)
 command -v make >/dev/null || missing+=(make)
 command -v pgrep >/dev/null || missing+=(procps)
 command -v c++ >/dev/null || missing+=(g++)
-# Faults on real processes: network namespaces, cut links, small disks, clocks that step.
+# The fault tests need tools for network namespaces, broken links, small disks and clock jumps.
 command -v ip >/dev/null || missing+=(iproute2)
 command -v nft >/dev/null || [[ -x /usr/sbin/nft ]] || missing+=(nftables)
 command -v mkfs.ext4 >/dev/null || [[ -x /usr/sbin/mkfs.ext4 ]] || missing+=(e2fsprogs)
 compgen -G '/usr/lib/*/faketime/libfaketime.so*' >/dev/null || missing+=(libfaketime)
 
-# The examples in Python.
+# The Python examples need a virtual environment.
 python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
 
 if ((${#missing[@]} == 0)); then
@@ -52,7 +52,7 @@ fi
 
 say "installing ${missing[*]}"
 export DEBIAN_FRONTEND=noninteractive
-# An installation that was cut off blocks every later one until its packages are configured.
+# An interrupted installation blocks every later one until its packages are configured.
 "${as_root[@]}" dpkg --configure -a >/dev/null
 # The lists may be stale or absent on a fresh machine: refresh them only if the first try fails.
 if ! "${as_root[@]}" apt-get install -y --no-install-recommends "${missing[@]}" >/dev/null 2>&1; then

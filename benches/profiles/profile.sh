@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A flame graph of all servers of a case while its load runs: profile.sh ROW CASE SVG
-# Needs what flame.sh does; MERIDIAN_BIN and BENCHES name the release builds of `meridian` and `meridian-benches`.
+# Records a flame graph of all servers of a benchmark case under load: profile.sh ROW CASE SVG
+# Requires the same tools as flame.sh. MERIDIAN_BIN and BENCHES name the release builds of `meridian` and `meridian-benches`.
 set -euo pipefail
 if [ $# -ne 3 ]; then
     echo "usage: profile.sh ROW CASE SVG, for example: profile.sh mirror-single meridian mirror-single.svg" >&2
@@ -21,12 +21,12 @@ running() { ! stopped; }
 
 wait_until publishing
 if [ "$row" = catch-up ]; then
-    # The second region stands still while the backlog is written.
+    # The second region is paused while the backlog is written.
     wait_until stopped
     wait_until running
     span=1
 else
-    # Elections and the warm-up are not what is looked for.
+    # Leave the elections and the warm-up out of the profile.
     sleep 1
     span=1.2
 fi

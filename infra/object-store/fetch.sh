@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Brings conda-forge's SeaweedFS into a folder, once; prints the path of its program, `weed`. The tests of backups start it as their S3.
-# Usage: fetch.sh [FOLDER]; without one it is $MERIDIAN_BUILD/seaweedfs, where the tests look.
+# Installs SeaweedFS from conda-forge once, and prints the path of its binary, `weed`. The backup tests use it as their S3 server.
+# Usage: fetch.sh [DIRECTORY]. The default is $MERIDIAN_BUILD/seaweedfs, where the tests look.
 # Needs micromamba, mamba or conda, and exits with 3 without them.
 set -euo pipefail
 

@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # The sourcing script sets $work, $debian and $page.
-# Three Debian machines with systemd, in a network of their own, on which the steps of a page are done. To be sourced, within namespaces
-# that test.sh made, with $work, $debian and the $page.
+# Boots three Debian hosts with systemd on a private network, and runs the steps of a documentation page on them.
+# Source this file inside the namespaces that test.sh creates, with $work, $debian and $page set.
 #
-# A block of the page is a step where its first line says on which machine: ```sh each host, ```toml each host, ```sh first host,
+# A code block of the page is a step if its opening fence names the target: ```sh each host, ```toml each host, ```sh first host,
 # ```sh other host, ```sh container host.
 hosts=(1 2 3)
 regions=(- us eu ap)
@@ -33,7 +33,7 @@ boot() {
     printf '%s;\n' 'quiet "2"' 'Dpkg::Use-Pty "0"' 'APT::Get::Assume-Yes "true"' >"$root/etc/apt/apt.conf.d/test"
     cp "$work"/dist/*.{deb,tar.gz} "$root/root"
     (
-        # Each systemd rules a control group of its own.
+        # Each host's systemd manages its own control group.
         for group in /sys/fs/cgroup{,/systemd,/unified}; do
             if [[ -e "$group/cgroup.procs" ]]; then
                 mkdir "$group/${work##*/}-$host"
@@ -49,7 +49,7 @@ boot() {
     done
 }
 
-# Runs a program on a host, as its administrator would.
+# Runs a command on a host as its administrator.
 on() {
     local host=$1
     shift
@@ -64,7 +64,7 @@ awk -v folder="$work/steps" '
     /^```[a-z]+ (each|first|other|container) host$/ { file = sprintf("%s/%02d %s %s", folder, ++steps, substr($1, 4), $2) }
 ' "$page"
 
-# Starts all three.
+# Boots all three hosts.
 boot_all() {
     mount -t tmpfs tmpfs /run/netns
     ip link add hosts type bridge
@@ -73,7 +73,7 @@ boot_all() {
         boot "$host"
     done
     for host in "${hosts[@]}"; do
-        # Not even systemctl can ask a systemd that has only just begun.
+        # Retry, because systemctl cannot connect to a systemd that has only just started.
         until [[ "$(on "$host" systemctl is-system-running --wait 2>&1)" == running ]]; do
             ((SECONDS < 180)) || fail "host $host does not come up"
             sleep 0.5
@@ -81,12 +81,12 @@ boot_all() {
     done
 }
 
-# Does a step on a host: the command that runs things there follows.
+# Runs a step on a host. Arguments: the step's file, the host, and the command prefix that runs commands there.
 follow() {
     local step=$1 host=$2
     shift 2
     if [[ "$step" == *' toml '* ]]; then
-        # What the page says to change on the other hosts.
+        # Apply the changes that the page prescribes for the other hosts.
         sed "s/^id = 1 .*/id = $host/; s/^region = \"us\" .*/region = \"${regions[host]}\"/" "$step" |
             "$@" tee /etc/meridian/node.toml >/dev/null
         return

@@ -17,16 +17,16 @@ package=$out/meridian_${version}_$architecture.deb
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Extracted, not installed: nothing of these packages runs. Of what comes along, their licences stay.
+# The packages are extracted, not installed, so none of their scripts run. Their licence files are kept.
 libraries=$work/libraries.tar
 mmdebstrap --quiet --variant=extract --include=libc6,libgcc-s1,libstdc++6 "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$libraries"
 tar --delete --wildcards -f "$libraries" ./dev ./etc ./tmp ./var './usr/lib/*/gconv' './usr/share/[!d]*'
 
-# The node's own user, by number too: Kubernetes cannot tell from a name that it is not root.
+# The node's user has a numeric id, because Kubernetes cannot verify from a name that a user is not root.
 user=7401
 root=$work/root
 mkdir -p "$root"/{etc/meridian,usr/bin,tmp,var/lib/meridian}
-# From Debian 13 on the loader lies in /usr alone, and is looked for where it was.
+# From Debian 13 on, the dynamic loader is only in /usr, but binaries still refer to its old path.
 for folder in lib lib64; do
     tar -tf "$libraries" "./$folder" >/dev/null 2>&1 || ln -s "usr/$folder" "$root/$folder"
 done
@@ -56,7 +56,7 @@ umoci config --image "$image" --no-history --os linux --architecture "$architect
     --config.stopsignal SIGTERM
 umoci gc --layout "$work/oci"
 
-# Docker reads this file, and not the index of an OCI layout.
+# Docker reads this manifest instead of the index of an OCI layout.
 cd "$work/oci"
 manifest=$(jq -r '"blobs/" + (.manifests[0].digest | sub(":"; "/"))' index.json)
 jq -c --arg tag "$tag" 'def blob: "blobs/" + (.digest | sub(":"; "/"));

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Prints the licences of the libraries that are compiled into the command: who they are, then each text once, then those of the invoice
-# font and of the console's pages.
+# Prints the licences of the libraries that are compiled into the binary: the list of libraries, each distinct licence text, and then the
+# licences of the invoice font and of the web console.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 sources=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*)
@@ -13,7 +13,7 @@ echo
 while IFS='|' read -r crate version licence; do
     printf '%s %s: %s\n' "$crate" "$version" "$licence"
     for source in "${sources[@]}"; do
-        # RocksDB, lz4 and zstd lie within the crates that compile them.
+        # RocksDB, lz4 and zstd are vendored inside the crates that compile them.
         while read -r file; do
             sum=$(tr -d ' \n' <"$file" | cksum)
             text[$sum]=$file

@@ -21,11 +21,11 @@ doc=$usr/share/doc/meridian
 put() { install -D -m 644 "$1" "$usr/$2"; }
 
 install -D -m 755 "$binary" "$usr/bin/meridian"
-# A backtrace names functions and lines where these lie beside the binary, or in /usr/lib/debug/usr/bin.
+# Backtraces show functions and lines if the debug symbols are next to the binary or in /usr/lib/debug/usr/bin.
 objcopy --only-keep-debug "$binary" "$work/$name.debug"
 (cd "$work" && objcopy --strip-unneeded --remove-section=.comment --add-gnu-debuglink="$name.debug" "$usr/bin/meridian")
 
-# What the command says of itself.
+# Files that the binary itself generates.
 say() {
     mkdir -p "$(dirname "$usr/share/$1")"
     "$binary" "${@:2}" >"$usr/share/$1"
@@ -35,7 +35,7 @@ gzip -9n "$usr"/share/man/man1/*
 say bash-completion/completions/meridian completions bash
 say fish/vendor_completions.d/meridian.fish completions fish
 say zsh/vendor-completions/_meridian completions zsh
-# zsh calls the file as a function, at the first Tab.
+# zsh runs the completion file as a function on the first Tab press.
 echo "[[ \$funcstack[1] != _meridian ]] || _clap_dynamic_completer_meridian" >>"$usr/share/zsh/vendor-completions/_meridian"
 say meridian/node.toml config example
 sed -i 's,^#data = .*,data = "/var/lib/meridian",' "$usr/share/meridian/node.toml"
@@ -58,7 +58,7 @@ tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH
 
 install -d "$package/etc/meridian" "$package/DEBIAN"
 install -m 755 "$here"/deb/* "$package/DEBIAN"
-# The libraries that it is linked with, in the versions that it needs. The tool reads a source package's control file.
+# Compute the shared library dependencies and their minimum versions. The tool requires a source package's control file.
 mkdir "$work/debian"
 : >"$work/debian/control"
 libraries=$(cd "$work" && dpkg-shlibdeps -O "$usr/bin/meridian" | sed 's/^shlibs:Depends=//')

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# The steps of docs/get-started/install.md, in its order: `test-hosts.sh WORK DEBIAN.tar`, within namespaces that test.sh made.
+# Runs the steps of docs/get-started/install.md in order: `test-hosts.sh WORK DEBIAN.tar`, inside the namespaces that test.sh creates.
 set -euo pipefail
 work=$1 debian=$2
 page=$(cd "$(dirname "$0")/../../docs" && pwd)/get-started/install.md
 . "$(dirname "$0")/hosts.sh"
 
-# Runs a program beside containers: this machine's podman, with what it stores and its network apart.
+# Runs a command with this machine's podman, using separate container storage and a separate network.
 with_containers() {
     (cd "$work/containers" && CONTAINERS_CONF=$PWD/containers.conf CONTAINERS_STORAGE_CONF=$PWD/storage.conf \
         nsenter --net=/run/netns/containers "$@")
@@ -18,9 +18,9 @@ make_containers() {
     ip -n containers addr add 10.0.0.1/32 dev lo
     mkdir "$folder"
     cp "$work"/dist/*.image.tar "$folder"
-    # A cluster of one node: the page's, without the other two.
+    # Reduce the page's three-node configuration to a single node.
     sed '/id = [23], region/d; s/, { id = 2, name.*/]/' "$work"/steps/*' toml each' >"$folder/node.toml"
-    # runc also runs where the machine has both versions of control groups. Nothing is ever pulled, and no limit raised.
+    # runc also works on machines with both cgroup v1 and v2. No image is pulled, and no resource limit is raised.
     limit=$(ulimit -Hn)
     cat >"$folder/containers.conf" <<END
 [containers]
@@ -49,10 +49,10 @@ for step in "$work"/steps/*; do
     esac
 done
 
-# SIGTERM ended the container in order.
+# The container must have shut down cleanly on SIGTERM.
 [[ "$(with_containers podman inspect --format '{{.State.ExitCode}}' meridian-node)" == 0 ]] || fail 'the container was killed'
 
-# What the page says of the service and of the package.
+# Check the page's claims about the service and the package.
 on 1 systemd-analyze verify --man=no meridian-node.service || fail 'the unit is not sound'
 [[ "$(on 1 systemctl show --property=NRestarts --value meridian-node)" == 0 ]] || fail 'the node did not stay up'
 on 1 systemctl restart meridian-node || fail 'the node does not restart'
@@ -77,7 +77,7 @@ manage purge meridian
 [[ ! -e $work/host-3/var/lib/meridian ]] || fail 'purging left an empty data folder'
 ! on 3 getent passwd meridian || fail 'purging left the user'
 
-# The same host again, now as one without packages.
+# Reuse the host for the installation without a package manager.
 follow "$work"/steps/*' other' 3 on 3
 follow "$work"/steps/*' toml each' 3 on 3
 on 3 meridian format --config /etc/meridian/node.toml || fail 'what the tarball brought cannot be used'

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Does what docs/get-started/install.md and docs/operate/security.md say, on Debian machines of its own: packs $MERIDIAN_BIN, and hands over to test-hosts.sh and
-# test-secured.sh. `test.sh hosts` or `test.sh secured` runs one of them.
-# Needs root, and Debian's packages; without them it is SKIPPED.
+# Packages $MERIDIAN_BIN and tests docs/get-started/install.md (test-hosts.sh) and docs/operate/security.md (test-secured.sh) on temporary
+# Debian hosts. `test.sh hosts` or `test.sh secured` runs only one of them.
+# Requires root and access to Debian's packages, and prints SKIPPED otherwise.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}" "${MERIDIAN_BIN:?}"
@@ -17,7 +17,7 @@ skip() {
 ./tools.sh mmdebstrap=mmdebstrap systemd-nspawn=systemd-container podman=podman runc=runc ip=iproute2 ||
     skip 'required tools are missing and cannot be installed'
 
-# A Debian to install it on, fetched once: as small as it comes, with what any machine has that people log in to.
+# A minimal Debian root file system with the usual tools of a server, downloaded once.
 debian=$MERIDIAN_BUILD/debian.tar
 if [[ ! -f "$debian" ]]; then
     echo 'downloading a Debian base system for the installation test (first run only)'
@@ -27,12 +27,12 @@ if [[ ! -f "$debian" ]]; then
 fi
 
 work=$(mktemp -d)
-# Control groups are in no namespace: what is left of them is empty.
+# Control groups outlive the namespaces, so remove the empty ones that remain.
 trap 'rm -rf "$work"*; find /sys/fs/cgroup -maxdepth 2 -name "${work##*/}*" -prune -exec find {} -depth -type d -delete \;' EXIT
 ./package.sh "$MERIDIAN_BIN" "$work/dist"
 ./image.sh "$work/dist"
 
-# All that is started, mounted and wired in there ends with it.
+# All processes, mounts and network links of a test disappear with its namespaces.
 for page in "${pages[@]}"; do
     mkdir "$work.$page"
     ln -s "$work/dist" "$work.$page/dist"

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Makes a folder's bin/ that of a PostgreSQL server, once: this machine's own, or else conda-forge's. Prints the path of `postgres`.
-# The tests of sinks start it on loopback; where they run as root, as the user nobody.
-# Usage: fetch.sh [FOLDER]; without one it is $MERIDIAN_BUILD/postgres, where the tests look.
-# Needs: PostgreSQL's server, or micromamba, mamba or conda. Ends with 3 where there is none of these.
+# Provides a PostgreSQL server in DIRECTORY/bin, from this machine or else from conda-forge, and prints the path of `postgres`.
+# The sink tests start it on loopback, as the user nobody if they run as root.
+# Usage: fetch.sh [DIRECTORY]. The default is $MERIDIAN_BUILD/postgres, where the tests look.
+# Requires a PostgreSQL server, micromamba, mamba or conda, and exits with 3 without them.
 set -euo pipefail
 
 folder=${1:-${MERIDIAN_BUILD:-$HOME/.cache/meridian}/postgres}
 if [[ ! -x "$folder/bin/postgres" ]]; then
-    # What a broken download, or a server that was removed, has left.
+    # Remove the remains of a failed download or of an uninstalled server.
     rm -rf "$folder"
-    # Debian keeps the server out of the path.
+    # Debian does not put the server binaries on PATH.
     own=$(command -v initdb || printf '%s\n' /usr/lib/postgresql/*/bin/initdb | sort -V | tail -n 1)
     if [[ -x "$own" ]]; then
         mkdir -p "$folder"

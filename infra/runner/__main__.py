@@ -74,7 +74,7 @@ def run(plan: Sequence[Step], omitted: Sequence[str], run_one: Callable[[Step], 
             fcntl.flock(lock, fcntl.LOCK_EX)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda *_: INTERRUPTED.set())
-        # Tests leave gigabytes of node data there.
+        # Tests leave gigabytes of node data in this directory.
         for leftover in (TARGET / "tmp").glob("*"):
             shutil.rmtree(leftover, ignore_errors=True)
         started = time.monotonic()

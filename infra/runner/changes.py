@@ -64,7 +64,7 @@ def affected_crates(files: Sequence[str], crates: Sequence[Crate]) -> set[str]:
     rebuilt = {name for name, patterns in EXTRA_SOURCES.items() if matches(files, patterns)}
     retested = {name for name, patterns in EXTRA_TEST_INPUTS.items() if matches(files, patterns)}
     for file in files:
-        # Crates nest: chaos/sim lies in chaos.
+        # Crates can be nested: chaos/sim is inside chaos.
         enclosing = [crate for crate in crates if file.startswith(f"{crate.folder}/")]
         if owner := max(enclosing, key=lambda crate: len(crate.folder), default=None):
             (retested if file.startswith(f"{owner.folder}/tests/") else rebuilt).add(owner.name)

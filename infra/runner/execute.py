@@ -20,7 +20,7 @@ INTERRUPTED = Event()
 
 
 def terminate_tree(pid: int) -> None:
-    """Walks the tree, because a step in a process group of its own could not ask for a sudo password."""
+    """Terminates a process and its descendants. A separate process group would prevent sudo password prompts."""
     children = subprocess.run(["pgrep", "-P", str(pid)], stdout=subprocess.PIPE, check=False).stdout.split()
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(pid, signal.SIGTERM)

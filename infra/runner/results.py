@@ -55,7 +55,7 @@ def succeeded(results: Sequence[Result], allow_skips: bool) -> bool:
 
 
 def summary(results: Sequence[Result], omitted: Sequence[str], seconds: float) -> str:
-    """What ran, what did not, and the slowest tests. `omitted` has one line for each thing that the run left out."""
+    """Formats the results and the slowest tests. `omitted` has one line for each thing that the run left out."""
     tests = [test for result in results for test in result.tests]
     skips = [skip for result in results for skip in result.skips]
     slowest = sorted(tests, key=lambda test: -test.seconds)[:SLOWEST_TESTS]

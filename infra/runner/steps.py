@@ -1,4 +1,4 @@
-"""Every step that the runner knows, and which command runs it."""
+"""Defines the runner's steps, and the plan of steps for each command."""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -46,7 +46,7 @@ ALL_BUT_BENCHES = f"--workspace --exclude {BENCHES}"
 # nextest filtersets.
 CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-live::live))"
 SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
-# Each of these takes more than half a minute. Only the slow suites run them.
+# Each of these tests takes more than half a minute. Only the slow suites run them.
 LONG_TEST_PREFIXES = (
     "damage::verify_says_where",
     "flights::",
@@ -221,7 +221,7 @@ def lint_plan() -> list[Step]:
 
 
 def check_plan(files: Sequence[str], crates: Collection[str]) -> list[Step]:
-    """`crates` are the ones that the changed `files` affect."""
+    """Plans `make check` for the changed `files` and the `crates` that they affect."""
     steps = [step for step in [*QUICK_LINTS, *QUICK_TESTS, *SLOW_LINTS] if matches(files, step.covers)]
 
     def select(names: Iterable[str]) -> str:
@@ -234,7 +234,7 @@ def check_plan(files: Sequence[str], crates: Collection[str]) -> list[Step]:
         steps.append(rust_tests("rust-tests", command, built))
     if crates:
         steps.append(clippy(select(crates)))
-    # The command has no library, and so no doctests.
+    # The CLI crate has no library, and so no doctests.
     if libraries := select(set(crates) - {BENCHES, "meridian-cli"}):
         steps.append(doctests(libraries))
     return with_needs(steps)

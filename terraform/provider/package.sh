@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the provider: `package.sh FOLDER` leaves in FOLDER what Terraform takes for a `filesystem_mirror`,
+# Builds the provider. `package.sh DIRECTORY` writes the layout of a Terraform `filesystem_mirror` to DIRECTORY,
 #
 #   meridian.internal/meridian/meridian/terraform-provider-meridian_VERSION_SYSTEM.zip
 #
@@ -16,7 +16,7 @@ trap 'rm -rf "$work"' EXIT
 mkdir -p "$mirror"
 for target in ${TARGETS:-$(go env GOOS)_$(go env GOARCH)}; do
     binary=$work/terraform-provider-meridian_v$version
-    # The same sources make the same archive: Terraform's lock files have its checksum.
+    # The build must be reproducible, because Terraform's lock files record the archive's checksum.
     CGO_ENABLED=0 GOOS=${target%_*} GOARCH=${target#*_} \
         go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=$version" -o "$binary" .
     TZ=UTC touch -d 2026-01-01 "$binary"

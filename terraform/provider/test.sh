@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Runs the Terraform provider's tests. MERIDIAN_BIN names the binary for the cluster under test. Arguments go to `go test`.
 # `test.sh lint` only lints the provider and checks the format of all Terraform files; it needs no binary.
-# What cannot run here prints `SKIPPED: name: reason`.
+# Tests that cannot run on this machine print `SKIPPED: name: reason`.
 set -euo pipefail
 cd "$(dirname "$0")"
 
-# Terraform would ask its makers for a newer version.
+# Disable Terraform's online check for a newer version.
 export CHECKPOINT_DISABLE=1
 
 skip() {

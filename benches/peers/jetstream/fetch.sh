@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the nats-server that go.mod pins, once, and prints the path of the binary as its last line.
-# Usage: fetch.sh [FOLDER]; without one it goes to $MERIDIAN_BUILD/peers/jetstream-VERSION.
-# Needs: Go, and its module proxy or a filled module cache. go.sum holds what is fetched to its checksums.
+# Usage: fetch.sh [DIRECTORY]. The default is $MERIDIAN_BUILD/peers/jetstream-VERSION.
+# Requires Go, and its module proxy or a populated module cache. Downloads are verified against go.sum.
 set -euo pipefail
 
 if (($# > 0)); then
@@ -22,7 +22,7 @@ if [[ ! -x "$binary" ]] || [[ "$("$binary" --version)" != "nats-server: $version
         exit 1
     fi
     mkdir -p "$folder"
-    # As its own releases are built: without cgo.
+    # Build without cgo, like the official nats-server releases.
     CGO_ENABLED=0 go build -trimpath -o "$binary.new" "$module" >&2
     mv "$binary.new" "$binary"
 fi

@@ -1,6 +1,7 @@
-// Workers of a share group, as Kafka's only client for it is in Java. Run from its source: `java -cp 'JARS/*' ShareWorkers.java
-// BROKER TOPIC GROUP WORKERS TAKEN ACQUIRE`. Flows in: a line with the number of events that wait. Flows out, once each is acknowledged by the
-// broker: `acknowledged EVENTS in NANOSECONDS`. Ends with the input. Must never say so of events that were lost or came twice.
+// Runs the workers of a Kafka share group, for which only the Java client exists.
+// Usage: `java -cp 'JARS/*' ShareWorkers.java BROKER TOPIC GROUP WORKERS MAX_POLL_RECORDS ACQUIRE_MODE`.
+// Each input line is a number of pending events. Once the broker has confirmed all their acknowledgements, the program prints `acknowledged
+// EVENTS in NANOSECONDS`. It fails if an event is lost or duplicated, and exits at the end of the input.
 
 import java.io.BufferedReader;
 import java.io.IOException;
@@ -30,24 +31,24 @@ import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 
 public final class ShareWorkers {
-    private static final Duration WAIT = Duration.ofMillis(100);
-    private static final Duration PATIENCE = Duration.ofSeconds(60);
+    private static final Duration POLL_TIMEOUT = Duration.ofMillis(100);
+    private static final Duration STALL_TIMEOUT = Duration.ofSeconds(60);
 
     public static void main(String[] args) throws IOException, InterruptedException, ExecutionException {
-        PrintStream answers = System.out;
-        // What Kafka's client logs is no answer.
+        PrintStream results = System.out;
+        // Keep the Kafka client's log out of the results.
         System.setOut(System.err);
         String broker = args[0];
         String topic = args[1];
         String group = args[2];
         int count = Integer.parseInt(args[3]);
-        readFromTheStart(broker, group);
+        startAtEarliest(broker, group);
         Map<String, Object> settings = Map.of(
             "bootstrap.servers", broker,
             "group.id", group,
             "share.acknowledgement.mode", "explicit",
             "max.poll.records", args[4],
-            // `record_limit`: no more than that at a time. `batch_optimized`: whole batches, as they were published.
+            // `record_limit` fetches at most max.poll.records. `batch_optimized` fetches whole batches as they were published.
             "share.acquire.mode", args[5]);
         List<KafkaShareConsumer<byte[], byte[]>> consumers = new ArrayList<>();
         for (int number = 0; number < count; number++) {
@@ -57,15 +58,15 @@ public final class ShareWorkers {
             consumers.add(consumer);
         }
         ExecutorService threads = Executors.newFixedThreadPool(count);
-        try (var orders = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.US_ASCII))) {
-            for (String order = orders.readLine(); order != null; order = orders.readLine()) {
-                var round = new Round(Integer.parseInt(order.trim()));
+        try (var input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.US_ASCII))) {
+            for (String line = input.readLine(); line != null; line = input.readLine()) {
+                var round = new Round(Integer.parseInt(line.trim()));
                 Collection<Callable<Void>> work = new ArrayList<>();
                 consumers.forEach(consumer -> work.add(() -> work(consumer, round)));
                 for (Future<Void> worker : threads.invokeAll(work)) {
                     worker.get();
                 }
-                answers.println("acknowledged " + round.events + " in " + round.took());
+                results.println("acknowledged " + round.events + " in " + round.elapsedNanos());
             }
         } finally {
             threads.shutdown();
@@ -73,8 +74,8 @@ public final class ShareWorkers {
         }
     }
 
-    /** A new share group begins at the end unless it is told. */
-    private static void readFromTheStart(String broker, String group) throws InterruptedException, ExecutionException {
+    /** Makes the group start at the earliest offset. By default, a new share group starts at the end. */
+    private static void startAtEarliest(String broker, String group) throws InterruptedException, ExecutionException {
         var resource = new ConfigResource(ConfigResource.Type.GROUP, group);
         var earliest = new ConfigEntry("share.auto.offset.reset", "earliest");
         Collection<AlterConfigOp> change = List.of(new AlterConfigOp(earliest, AlterConfigOp.OpType.SET));
@@ -83,57 +84,57 @@ public final class ShareWorkers {
         }
     }
 
-    /** Takes events and acknowledges each, until all of the round are. The next poll carries what was acknowledged, and brings the answer. */
+    /** Polls and acknowledges events until the round is complete. Each poll sends the previous acknowledgements and receives their result. */
     private static Void work(KafkaShareConsumer<byte[], byte[]> consumer, Round round) {
         consumer.setAcknowledgementCommitCallback((offsets, error) -> {
             if (error != null) {
                 throw new IllegalStateException("events were not acknowledged", error);
             }
-            offsets.values().forEach(some -> round.acknowledged(some.size()));
+            offsets.values().forEach(batch -> round.recordAcks(batch.size()));
         });
-        while (round.isOn()) {
-            for (ConsumerRecord<byte[], byte[]> event : consumer.poll(WAIT)) {
-                round.leased(event.value());
+        while (round.isRunning()) {
+            for (ConsumerRecord<byte[], byte[]> event : consumer.poll(POLL_TIMEOUT)) {
+                round.recordLease(event.value());
                 consumer.acknowledge(event, AcknowledgeType.ACCEPT);
             }
         }
         return null;
     }
 
-    /** Events that are numbered from 0, in the first eight bytes of their values. */
+    /** Tracks one round of events, which are numbered from 0 in the first eight bytes of their values. */
     private static final class Round {
         final int events;
-        private final long begun = System.nanoTime();
+        private final long startNanos = System.nanoTime();
         private final BitSet leased = new BitSet();
         private int acknowledged;
-        private long last = begun;
+        private long lastAckNanos = startNanos;
 
         Round(int events) {
             this.events = events;
         }
 
-        synchronized void leased(byte[] value) {
-            int number = Math.toIntExact(ByteBuffer.wrap(value).order(ByteOrder.LITTLE_ENDIAN).getLong());
+        synchronized void recordLease(byte[] value) {
+            int number = Math.toIntExact(ByteBuffer.wrap(value).line(ByteOrder.LITTLE_ENDIAN).getLong());
             if (number >= events || leased.get(number)) {
                 throw new IllegalStateException("event " + number + " of " + events + " came twice, or is none of them");
             }
             leased.set(number);
         }
 
-        synchronized void acknowledged(int some) {
-            acknowledged += some;
-            last = System.nanoTime();
+        synchronized void recordAcks(int count) {
+            acknowledged += count;
+            lastAckNanos = System.nanoTime();
         }
 
-        synchronized boolean isOn() {
-            if (acknowledged < events && System.nanoTime() - last > PATIENCE.toNanos()) {
+        synchronized boolean isRunning() {
+            if (acknowledged < events && System.nanoTime() - lastAckNanos > STALL_TIMEOUT.toNanos()) {
                 throw new IllegalStateException(acknowledged + " events of " + events + " were acknowledged, and no more");
             }
             return acknowledged < events;
         }
 
-        synchronized long took() {
-            return last - begun;
+        synchronized long elapsedNanos() {
+            return lastAckNanos - startNanos;
         }
     }
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Brings Kafka's jars into a folder, named by the only argument, else one in $MERIDIAN_BUILD/peers for this pom.xml. A folder that
-# is there is kept: it was made whole. The last line on stdout is the folder.
-# Needs: Maven, a Java 17 or later, and the registry that Maven is set up with.
+# Downloads Kafka's jars into a directory, unless it exists, and prints its path as the last line.
+# Usage: fetch.sh [DIRECTORY]. The default is a directory in $MERIDIAN_BUILD/peers that is specific to this pom.xml.
+# Requires Maven, access to its configured registry, and Java 17 or later.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
@@ -12,7 +12,7 @@ folder=${1:-${MERIDIAN_BUILD:-$HOME/.cache/meridian}/peers/kafka-$version-${sum%
 if [[ ! -d "$folder" ]]; then
     command -v mvn >/dev/null || { echo 'fetch: no mvn found: apt-get install maven openjdk-17-jre-headless' >&2; exit 1; }
     mkdir -p "$(dirname "$folder")"
-    # Moved to its name when it is whole, so that a broken download is none.
+    # Download into a temporary directory and rename it at the end, so that a failed download is not mistaken for a complete one.
     fresh=$(mktemp -d "$folder.XXXXXX")
     trap 'rm -rf "$fresh"' EXIT
     mvn -q -B -f "$here/pom.xml" dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory="$fresh" >&2

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes a small cluster with a release and packs it, together with what the release answers about it.
+# Creates a small cluster with a released binary and archives it, together with that binary's output for a set of commands.
 # `../processes/stored.rs` opens the archive with the current build and compares.
 #
 #   chaos/tests/stored/pack.sh MERIDIAN VERSION      MERIDIAN: the binary of the release (0.2.0 or later); writes VERSION.tar.gz here
@@ -115,7 +115,7 @@ is_release() {
     [[ $version != level-* ]]
 }
 
-# Calls a gRPC METHOD in us with a MESSAGE in printf's escapes, and prints the response's headers. For what no command does.
+# Calls a gRPC METHOD in region us with a MESSAGE in printf escapes, and prints the response headers. For RPCs that have no command.
 grpc() {
     local length
     length=$(printf '%b' "$2" | wc -c)
@@ -357,7 +357,7 @@ for stream in orders grown large; do
     meridian verify "$stream" --wait 60s
 done
 if has_level_13; then
-    # It leaves a transaction open. Its timeout starts again whenever eu does, so it stays open while the archive is tested.
+    # Leave a transaction open. Its timeout restarts whenever eu does, so it stays open while the archive is tested.
     "$python" - "$kafka_eu" "$MERIDIAN_API_KEY_FILE" <<'PYTHON'
 import os
 import sys
@@ -403,7 +403,7 @@ cp "$data/us-1/usage-reports" "$data/read/"
 # The test moves the other listeners to free ports, and adds one for Kafka itself.
 sed -i '/^kafka = /d' "$data"/*/node.toml
 
-# The release answers from a copy, so that it starts from the same bytes as the test does.
+# Record the release's output on a copy of the data, so that it starts from the same bytes as the test does.
 cp -r --sparse=always "$data" "$folder/copy"
 start "$folder/copy"
 for stream in orders capped; do
@@ -451,7 +451,7 @@ if has_level_13; then
     record 'map(del(.age_ms))' transaction list
     record . consume stalled --until-caught-up --region us
 fi
-# These come last: they add to the usage and to the audit stream that are recorded above.
+# These commands come last, because they add to the usage and to the audit stream that are recorded above.
 record . consume sales --tenant shop --until-latest --region ap
 for key in checkout ada; do
     MERIDIAN_API_KEY_FILE=$data/keys/$key record . auth whoami

@@ -1,4 +1,4 @@
-# What clients dial. It passes their connections on as they are: the nodes end TLS themselves.
+# The load balancer for clients. It passes TCP connections through, and the nodes terminate TLS.
 resource "openstack_lb_loadbalancer_v2" "clients" {
   count         = var.load_balancer ? 1 : 0
   name          = local.name
@@ -13,7 +13,7 @@ resource "openstack_lb_listener_v2" "clients" {
   protocol        = "TCP"
   protocol_port   = 7401
   allowed_cidrs   = sort(distinct(var.client_cidrs))
-  # A subscription may be silent for long.
+  # A subscription can be idle for a long time.
   timeout_client_data = 3600000
   timeout_member_data = 3600000
 }

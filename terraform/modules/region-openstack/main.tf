@@ -1,5 +1,5 @@
 # A region of Meridian on OpenStack. Each node is a volume, a port with the node's address, and a server in the node's zone.
-# What the servers do when they start comes from modules/region.
+# The servers' cloud-init documents come from modules/region.
 terraform {
   required_version = ">= 1.11"
   required_providers {
@@ -47,12 +47,12 @@ resource "openstack_blockstorage_volume_v3" "node" {
   enable_online_resize = true
 
   lifecycle {
-    # Another zone would mean an empty volume.
+    # Changing the zone would replace the volume with an empty one.
     ignore_changes = [availability_zone]
   }
 }
 
-# Where a zone has several nodes, they are on different hosts if it has these.
+# Spreads the nodes of a zone over different hosts where possible.
 resource "openstack_compute_servergroup_v2" "node" {
   name     = local.name
   policies = ["soft-anti-affinity"]
@@ -82,7 +82,7 @@ resource "openstack_compute_instance_v2" "node" {
     boot_index            = 0
     delete_on_termination = true
   }
-  # Attached from the start to the end of the server: a volume that is detached earlier is taken from a running node.
+  # Attach the volume for the server's whole lifetime. A separate attachment would be detached while the node still runs.
   block_device {
     source_type           = "volume"
     uuid                  = openstack_blockstorage_volume_v3.node[each.key].id
@@ -92,7 +92,7 @@ resource "openstack_compute_instance_v2" "node" {
   }
 
   lifecycle {
-    # Each of these would restart or replace all servers at once. They count for servers that are made from now on.
+    # Changing any of these would restart or replace all servers at once, so changes apply only to new servers.
     ignore_changes = [image_id, flavor_name, key_pair, user_data, block_device[0]]
   }
   # Servers fetch the package as soon as they start.

@@ -1,6 +1,6 @@
 locals {
-  # The first half of the subnet is for addresses that are given here, and the second one for those that OpenStack gives, also to its own
-  # ports: it would take a node's address before the node is there.
+  # This module assigns addresses from the first half of the subnet, and OpenStack from the second. Otherwise OpenStack could give a node's
+  # address to one of its own ports before the node exists.
   halves = [cidrsubnet(var.cidr, 1, 0), cidrsubnet(var.cidr, 1, 1)]
   fixed_ips = { for name, node in var.nodes : name =>
     try(coalesce(node.fixed_ip, node.address, try(var.cluster.founders[name].address, null)), "")
@@ -9,10 +9,10 @@ locals {
     name => address if address != "" && try(cidrhost("${address}/${split("/", local.halves[0])[1]}", 0), "") != cidrhost(var.cidr, 0)
   }
 
-  # All nodes that are known here, where they have an address and no name.
+  # The founders and this region's nodes that are configured by IP address rather than by name.
   known = [for node in concat(values(var.cluster.founders), values(var.nodes)) : "${node.address}/32" if can(cidrhost("${node.address}/32", 0))]
   peers = concat([for address in values(local.fixed_ips) : "${address}/32" if can(cidrhost("${address}/32", 0))], local.known, var.peer_cidrs)
-  # Who reaches which port. The load balancer does so from the subnet. Whoever reaches 7501 still has to show a node's certificate.
+  # The allowed sources for each port. The load balancer connects from the subnet. Port 7501 also requires a node certificate.
   rules = merge([for port, cidrs in {
     7501 = local.peers
     7401 = concat([var.cidr], var.client_cidrs)

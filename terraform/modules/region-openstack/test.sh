@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The module's checks: by the real provider with mocks, and then test-cloud.sh makes the region of docs/operate/regions.md on a stand-in for the cloud.
-# Needs $MERIDIAN_BIN, $MERIDIAN_BUILD, Terraform, Go and, for the stand-in, root; without them it is SKIPPED.
+# Tests the module with the real provider and mocks, and then runs test-cloud.sh against a fake OpenStack.
+# Requires $MERIDIAN_BIN, $MERIDIAN_BUILD, Terraform, Go and, for the fake cloud, root. Prints SKIPPED otherwise.
 set -euo pipefail
 cd "$(dirname "$0")"
 export CHECKPOINT_DISABLE=1
@@ -18,7 +18,7 @@ command -v go >/dev/null || skip 'a region on OpenStack: this machine has no Go'
 : "${MERIDIAN_BUILD:?run this by make}" "${MERIDIAN_BIN:?}"
 MERIDIAN_BIN=$(realpath "$MERIDIAN_BIN")
 
-# The provider is compiled once, from its Go module, and found as in a mirror of a registry.
+# The provider is compiled once from its Go module, into a directory with the layout of a registry mirror.
 mirror=$MERIDIAN_BUILD/tools/openstack-$version
 provider=$mirror/registry.terraform.io/terraform-provider-openstack/openstack/$version/$(go env GOOS)_$(go env GOARCH)
 if [[ ! -d "$provider" ]]; then
@@ -34,16 +34,16 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 printf 'provider_installation {\n  filesystem_mirror {\n    path = "%s"\n  }\n}\n' "$mirror" >"$work/terraformrc"
 export TF_CLI_CONFIG_FILE=$work/terraformrc
-# No cloud of whoever runs this is meant.
+# Clear the user's OpenStack settings, so that the tests cannot reach a real cloud.
 unset "${!OS_@}"
 
 go -C tests/cloud build -o "$work/cloud-api" .
 
-# Init leaves a lock file beside the module: a copy of all modules takes it.
+# `terraform init` writes a lock file next to the module, so work on a copy of the modules.
 cp -r .. "$work/modules"
 cd "$work/modules/region-openstack"
 terraform init -no-color >/dev/null
-# The provider has nobody to ask here, and no network to do so.
+# The provider needs no API here, so it runs without a network.
 alone=()
 [[ "$(id -u)" != 0 ]] || alone=(unshare --net)
 "${alone[@]}" terraform validate -no-color

@@ -7,7 +7,7 @@ locals {
   encrypted = !try(var.settings.listen.insecure_non_loopback, false)
   scheme    = local.encrypted ? "https" : "http"
 
-  # As in docs/operate/security.md, and the admin listener for load balancers and monitoring.
+  # The settings of docs/operate/security.md, plus the admin listener for load balancers and monitoring.
   defaults = {
     listen = { client = "0.0.0.0:7401", peer = "0.0.0.0:7501", admin = "0.0.0.0:7601" }
     tls = { for key, file in {
@@ -16,7 +16,7 @@ locals {
       admin_cert  = "client.crt", admin_key = "client.key"
     } : key => "tls/${file}" if local.encrypted }
   }
-  # TOML writes text, numbers and lists as JSON does, but not tables.
+  # TOML encodes strings, numbers and lists as JSON does. Tables need their own syntax.
   settings = {
     for section in setunion(keys(local.defaults), keys(var.settings)) : section => {
       for key, value in merge(lookup(local.defaults, section, {}), lookup(var.settings, section, {})) : key => (
@@ -28,11 +28,11 @@ locals {
   founders = { for name, node in var.cluster.founders : name => merge(node, { is_founder = true, replaces = null }) }
   added = { for name, node in var.nodes : name => merge(node, { is_founder = false, region = var.region })
   if !contains(keys(var.cluster.founders), name) }
-  # Every host that is dialled, as a URL writes it.
+  # Maps each host that nodes or clients connect to, to its form in a URL.
   hosts = { for host in flatten([for node in merge(local.founders, local.added) : [node.address, coalesce(node.client, node.address)]]) :
     host => strcontains(host, ":") ? "[${host}]" : host...
   }
-  # All nodes that are known here, of any region.
+  # All nodes that this module knows, in any region.
   known = { for name, node in merge(local.founders, local.added) : name => {
     id         = node.id
     region     = node.region
@@ -53,10 +53,10 @@ locals {
     founders  = { for name in keys(var.cluster.founders) : name => local.known[name] }
   }) }
 
-  # A disk's file system has a UUID that follows from whose it is: no machine ever mounts another node's.
+  # Each file system's UUID is derived from the cluster and the node, so that no machine mounts another node's disk.
   file_systems = { for name, node in local.nodes : name => uuidv5(var.cluster.uuid, "node-${node.id}") }
 
-  # What machine.sh reads, quoted for a shell.
+  # The shell-quoted variables that machine.sh reads.
   machines = { for name, node in local.nodes : name => join("", [for key, value in {
     NODE                 = name
     ID                   = node.id

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Founds the cluster of docs/operate/regions.md on machines that cloud-init sets up, and replaces one of its nodes:
-# `test-cluster.sh WORK DEBIAN.tar DISK…`, within namespaces that test.sh made.
+# Bootstraps the cluster of docs/operate/regions.md on machines that cloud-init sets up, and replaces one of its nodes.
+# Usage: `test-cluster.sh WORK DEBIAN.tar DISK…`, inside the namespaces that test.sh creates.
 set -euo pipefail
 work=$1 debian=$2 disks=("" "${@:3}")
 here=$PWD
 page=$(cd ../../../docs && pwd)/operate/regions.md
 . ../../../infra/package/hosts.sh
 example=$work/example
-export HOME=$work # Contexts are there.
+export HOME=$work # CLI contexts are stored under $HOME.
 
-# What a cloud gives the machine of a node: its user data and its disk, under the names that udev would make.
+# Gives a machine its user data and its disk as a cloud would, with the device names that udev would create.
 prepare() {
     local host=$1 seed=$work/seed-$1
     mkdir "$seed"
@@ -25,7 +25,7 @@ BindReadOnly=$work/cloud.cfg:/etc/cloud/cloud.cfg.d/99-test.cfg
 END_OF_SETTINGS
 }
 
-# Returns once cloud-init is done.
+# Waits until cloud-init has finished.
 await() {
     local host=$1
     until [[ "$(on "$host" systemctl is-system-running --wait 2>&1)" =~ ^(running|degraded)$ ]]; do
@@ -36,7 +36,7 @@ await() {
     on "$host" cloud-init status --long || { on "$host" tail -n 40 /var/log/cloud-init-output.log >&2; fail "cloud-init fails on host $host"; }
 }
 
-# Waits until the cluster's nodes and their states are these.
+# Waits until the cluster has the given nodes and node states.
 expect() {
     local now end=$((SECONDS + 180))
     until now=$(meridian node list 2>"$work/said") && [[ "$(awk 'NR > 1 { printf "%s %s,", $1, $3 }' <<<"$now")" == "$1" ]]; do
@@ -46,7 +46,7 @@ expect() {
     printf '\n%s\n' "$now"
 }
 
-# Only what the documents use; a container's network is there before it starts.
+# Enable only the cloud-init modules that the documents use. A container's network is already configured when it starts.
 cat >"$work/cloud.cfg" <<'END_OF_CONFIGURATION'
 datasource_list: [NoCloud]
 network: {config: disabled}
@@ -76,19 +76,19 @@ done
 bash -euo pipefail sh-2 || fail 'there is no cluster'
 expect '1 live,2 live,3 live,'
 
-# A founder that has joined never founds again.
+# A founder that has joined must never bootstrap a cluster again.
 for host in 1 2 3; do
     on "$host" timeout 30 bash -c 'until grep --quiet "^allow_founding = false$" /etc/meridian/node.toml; do sleep 1; done' ||
         fail "node $host may still found a cluster"
 done
 
-# Whatever is on a disk stays, whoever runs it again.
+# Running the setup script again must preserve the data on the disk.
 on 2 meridian-machine >"$work/again.log" 2>&1 || { cat "$work/again.log" >&2; fail 'it cannot be run again'; }
 on 2 sed -i "s/^FILE_SYSTEM=.*/FILE_SYSTEM=$(</proc/sys/kernel/random/uuid)/" /etc/meridian/machine.env
 ! on 2 meridian-machine >"$work/again.log" 2>&1 || fail 'a disk with data on it was formatted'
 grep 'neither empty nor the disk of node 2' "$work/again.log" || fail 'nobody says why a disk is not taken'
 
-# The service brings its disk along, as after a restart of the machine.
+# Starting the service must mount its disk, as after a reboot.
 on 2 systemctl stop meridian-node var-lib-meridian.mount
 if [[ -e $work/host-2/var/lib/meridian/volume ]] || on 2 mountpoint --quiet /var/lib/meridian; then
     fail 'the data is not on its disk'
@@ -96,12 +96,12 @@ fi
 on 2 systemctl start meridian-node
 expect '1 live,2 live,3 live,'
 
-# The last section: node 3 is gone for good, and another one comes.
+# Follow the page's last section: node 3 is permanently lost and is replaced.
 on 3 systemctl --no-block start poweroff.target
 while kill -0 "${init[3]}" 2>/dev/null; do sleep 0.1; done
 unset 'init[3]'
 bash -euo pipefail sh-3 || fail 'there is no key for a new node'
-line=$(cat hcl-4) # The page's new node, in the place of the old one.
+line=$(cat hcl-4) # The page's definition of the replacement node.
 sed -i "s|^    us-3 = { zone.*|$line|; s/\[1, 2, 3\]/[1, 2, 4]/; s/^  package = .*/&\n  operator_key = file(\"operator.key\")/" main.tf
 terraform apply -no-color -auto-approve -input=false >/dev/null
 prepare 4

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# The module's checks, and what it puts out, run: test-cluster.sh makes three Debian machines of the example in docs/operate/regions.md, each with a
-# disk of its own, and the real cloud-init does what their documents say.
-# Needs $MERIDIAN_BIN, $MERIDIAN_BUILD, Terraform and, for the machines, root and Debian's packages; without them it is SKIPPED.
+# Tests the module's validation and its output. test-cluster.sh boots three Debian machines for the example in docs/operate/regions.md, each
+# with its own disk, and the real cloud-init applies their generated documents.
+# Requires $MERIDIAN_BIN, $MERIDIAN_BUILD, Terraform and, for the machines, root and Debian's packages. Prints SKIPPED otherwise.
 set -euo pipefail
 cd "$(dirname "$0")"
 export CHECKPOINT_DISABLE=1
@@ -18,7 +18,7 @@ command -v terraform >/dev/null || skip 'a region as code: this machine has no T
 MERIDIAN_BIN=$(realpath "$MERIDIAN_BIN")
 work=$(mktemp -d)
 loops=()
-# Control groups are in no namespace: what is left of them is empty.
+# Control groups outlive the namespaces, so remove the empty ones that remain.
 trap 'for loop in "${loops[@]}"; do losetup --detach "$loop" || true; done
     rm -rf "$work"; find /sys/fs/cgroup -maxdepth 2 -name "${work##*/}*" -prune -exec find {} -depth -type d -delete \;' EXIT
 
@@ -27,7 +27,7 @@ ln -s "$MERIDIAN_BIN" "$work/bin/meridian"
 : >"$work/terraformrc"
 export PATH=$work/bin:$PATH TF_CLI_CONFIG_FILE=$work/terraformrc
 
-# The example, as a folder of its own. The package comes from here.
+# Extract the example into its own directory, and point it at a local package.
 example=$work/example
 mkdir "$example"
 awk '/^```$/ { file = "" } file { print > file }
@@ -38,8 +38,8 @@ sed -i "s,\./meridian/terraform/modules/region,$PWD,; s,https://packages.example
 terraform -chdir="$example" init -no-color >/dev/null
 terraform -chdir="$example" validate -no-color
 
-# refused WORDS EDIT: the example with this edit, as of sed, is refused, and told so in these words.
-refused() {
+# expect_rejected WORDS EDIT: checks that the example is rejected after the sed EDIT, with an error that contains WORDS.
+expect_rejected() {
     local folder=$work/refused said
     mkdir "$folder"
     cp -r "$example"/{main.tf,pki,.terraform} "$folder"
@@ -51,20 +51,20 @@ refused() {
     fi
     rm -r "$folder"
 }
-refused 'us_1 is not in cluster.founders (us-1, us-2, us-3). Check the name for typos.' 's/us-1 = { zone/us_1 = { zone/'
-refused 'us-1 and us-2 have the same id, 1' 's/id = 2, region/id = 1, region/'
-refused 'Region us has 2 nodes, but needs at least three' '/us-3 =/d'
-refused 'us-1 and us-2 are in zone a and would fail together' 's/zone = "b"/zone = "a"/'
-refused "us-3 is a founder but is missing from \`nodes\`" 's/us-3 = { zone = "c"/us-4 = { id = 4, address = "10.0.0.4", zone = "c"/'
-refused 'us-4 has the id 2, which another node already uses' 's/us-3 = { zone = "c"/us-4 = { id = 2, address = "10.0.0.4", replaces = 3, zone = "c"/'
-refused "A replaced node is still listed in \`nodes\`" 's/us-3 = { zone = "c".*/&\nus-4 = { id = 4, address = "10.0.0.4", replaces = 3, zone = "d", disk = "\/dev\/x" }/'
-refused 'us-3 is in region su, which is not in cluster.regions (us)' 's/id = 3, region = "us"/id = 3, region = "su"/'
-refused 'Region eu is not in cluster.regions (us)' 's/region  = "us"/region = "eu"/'
-refused 'without a port or scheme; the ports are always 7401, 7501 and 7601. Invalid addresses: 10.0.0.2:7401' 's/address = "10.0.0.2"/address = "10.0.0.2:7401"/'
-refused 'No certificates for us-3' 's/for id in \[1, 2, 3\]/for id in [1, 2]/'
+expect_rejected 'us_1 is not in cluster.founders (us-1, us-2, us-3). Check the name for typos.' 's/us-1 = { zone/us_1 = { zone/'
+expect_rejected 'us-1 and us-2 have the same id, 1' 's/id = 2, region/id = 1, region/'
+expect_rejected 'Region us has 2 nodes, but needs at least three' '/us-3 =/d'
+expect_rejected 'us-1 and us-2 are in zone a and would fail together' 's/zone = "b"/zone = "a"/'
+expect_rejected "us-3 is a founder but is missing from \`nodes\`" 's/us-3 = { zone = "c"/us-4 = { id = 4, address = "10.0.0.4", zone = "c"/'
+expect_rejected 'us-4 has the id 2, which another node already uses' 's/us-3 = { zone = "c"/us-4 = { id = 2, address = "10.0.0.4", replaces = 3, zone = "c"/'
+expect_rejected "A replaced node is still listed in \`nodes\`" 's/us-3 = { zone = "c".*/&\nus-4 = { id = 4, address = "10.0.0.4", replaces = 3, zone = "d", disk = "\/dev\/x" }/'
+expect_rejected 'us-3 is in region su, which is not in cluster.regions (us)' 's/id = 3, region = "us"/id = 3, region = "su"/'
+expect_rejected 'Region eu is not in cluster.regions (us)' 's/region  = "us"/region = "eu"/'
+expect_rejected 'without a port or scheme; the ports are always 7401, 7501 and 7601. Invalid addresses: 10.0.0.2:7401' 's/address = "10.0.0.2"/address = "10.0.0.2:7401"/'
+expect_rejected 'No certificates for us-3' 's/for id in \[1, 2, 3\]/for id in [1, 2]/'
 echo 'a region as code: what cannot work is refused'
 
-# After the first start, new machines must not found a cluster.
+# After the first start, new machines must not bootstrap a cluster.
 founded=$work/founded
 cp -r "$example" "$founded"
 sed -i 's/^  region  = "us"/&\n  allow_founding = false/' "$founded/main.tf"
@@ -74,7 +74,7 @@ terraform -chdir="$founded" output -raw configuration >"$founded/node.toml"
 grep --quiet '^allow_founding = false$' "$founded/node.toml" || { echo 'FAILED: allow_founding does not reach node.toml' >&2; exit 1; }
 meridian config check "$founded/node.toml" >/dev/null
 
-# A whole cluster from one variable file: a node of each region takes what is made for it.
+# Generate a whole cluster from one variable file, and check that one node of each region accepts its configuration.
 three=$work/three-regions
 cp -r ../../examples/three-regions "$three"
 sed -i "s,\.\./\.\./modules/region,$PWD," "$three/main.tf"

@@ -5,7 +5,7 @@ locals {
 
   callers = { publisher = "publishers", consumer = "readers" }
 
-  # One entry for each role that somebody has on a stream, or on one of its groups alone.
+  # One entry for each role that a principal has on a stream, or on only one of its groups.
   rights = merge(
     merge([
       for role, list in local.callers : merge([
@@ -26,7 +26,7 @@ locals {
       ]...)
     ]...),
   )
-  # A queue's workers may read its dead letters. The cluster creates that stream with the first one.
+  # A queue's workers may read its dead letters. The cluster creates that stream when the first dead letter occurs.
   dead_letter_rights = {
     for right in distinct(flatten([
       for stream, settings in local.streams : [
@@ -47,7 +47,7 @@ locals {
 
 resource "meridian_tenant" "team" {
   name = var.name
-  # They go only after all of the team's own streams, each of which has its deletion protection.
+  # Dead-letter streams are destroyed only after all of the team's own streams, each of which has deletion protection.
   destroy_dead_letters = true
 
   lifecycle {
@@ -94,7 +94,7 @@ resource "meridian_quota" "team" {
 
 resource "meridian_stream" "team" {
   for_each = local.streams
-  # A quota that is raised makes room first.
+  # Apply a raised quota before the streams that need it.
   depends_on = [meridian_quota.team]
 
   tenant              = meridian_tenant.team.name
@@ -111,7 +111,7 @@ resource "meridian_stream" "team" {
 resource "meridian_service_account" "team" {
   for_each = local.services
 
-  # Service accounts are of the whole cluster: two teams may both have a `billing`.
+  # Service account names are cluster-wide, and two teams may both want a `billing`.
   name        = "${var.name}-${each.key}"
   description = each.value.description
   home_tenant = meridian_tenant.team.name

@@ -1,4 +1,4 @@
-# The team's map, looked at and made whole: what is left out gets its default here.
+# Normalises the team's map, and fills in the defaults of omitted settings.
 
 locals {
   settings = {

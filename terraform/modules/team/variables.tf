@@ -8,7 +8,8 @@ variable "name" {
   }
 }
 
-# Terraform drops keys that a type does not know, a mistyped `partitons` too. So the type is left open, and each key is looked at.
+# Terraform silently drops keys that a type does not declare, such as a mistyped `partitons`. So the type is open, and each key is
+# validated.
 variable "team" {
   description = <<-EOT
     The team's resources:

@@ -1,26 +1,27 @@
 #!/usr/bin/env bash
-# Tests the Kafka listener with Kafka's clients as they are: franz-go (`go`), kafka-python and librdkafka (`python`), kafkajs (`node`), the Java client
-# in Kafka's console tools (`tools`), Kafka Connect and MirrorMaker 2 (`connect`). They meet in a world of two regions, and then in one that asks who
-# calls. `test.sh go tools` runs these alone. MERIDIAN_PORTS is the first port of the worlds; free ones are taken if not given.
+# Tests the Kafka listener with unmodified Kafka clients: franz-go (`go`), kafka-python and librdkafka (`python`), kafkajs (`node`), the
+# Java client in Kafka's console tools (`tools`), and Kafka Connect and MirrorMaker 2 (`connect`).
+# They run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
+# MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
 # `test.sh lint` only lints the Go and JavaScript tests and needs no binary. infra/lint-scripts.sh lints the Python tests.
-# Needs: $MERIDIAN_BIN, the command `meridian`. Go, Python 3.9, Node.js and Java are skipped where they are not; packages go to $MERIDIAN_BUILD.
+# Requires $MERIDIAN_BIN. Clients whose runtime (Go, Python 3.9, Node.js, Java) is missing are skipped. Packages go to $MERIDIAN_BUILD.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}"
 
-# What is there, and its packages.
-there=()
+# The clients whose runtime and packages are installed.
+available=()
 skip() {
     printf 'SKIPPED: Kafka clients in %s: %s\n' "$1" "$2"
 }
 prepare_go() {
     command -v go >/dev/null || { skip Go 'this machine has no Go'; return; }
     (cd go && go mod download) || { skip Go 'its modules are out of reach'; return; }
-    there+=(go)
+    available+=(go)
 }
 venv=$MERIDIAN_BUILD/kafka-clients-venv
 has_python() {
-    # Anew only when what is wanted has changed.
+    # Recreate the virtual environment only when the requirements change.
     ! diff -q python/requirements.txt "$venv/installed" >/dev/null 2>&1 || return 0
     python3 -m venv --clear "$venv" || { skip Python 'this machine has no python3 with venv'; return 1; }
     "$venv/bin/python" -m pip install -q -r python/requirements.txt || { skip Python 'its packages are out of reach'; return 1; }
@@ -31,19 +32,19 @@ has_java() {
     export KAFKA_JARS
 }
 prepare_python() {
-    ! has_python || there+=(python)
+    ! has_python || available+=(python)
 }
 prepare_node() {
     command -v npm >/dev/null || { skip Node.js 'this machine has no npm'; return; }
     (cd node && npm ci --no-audit --no-fund --silent) || { skip Node.js 'its packages are out of reach'; return; }
-    there+=(node)
+    available+=(node)
 }
 prepare_tools() {
-    ! has_java || there+=(tools)
+    ! has_java || available+=(tools)
 }
-# Python starts these programs.
+# The Python tests start Kafka Connect and MirrorMaker.
 prepare_connect() {
-    ! { has_java && has_python; } || there+=(connect)
+    ! { has_java && has_python; } || available+=(connect)
 }
 
 lint_go() {
@@ -55,7 +56,7 @@ lint_node() {
 if [[ "${1:-}" == lint ]]; then
     prepare_go
     prepare_node
-    for client in "${there[@]}"; do
+    for client in "${available[@]}"; do
         "lint_$client"
     done
     exit 0
@@ -67,7 +68,7 @@ wanted=("$@")
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
-((${#there[@]} > 0)) || exit 0
+((${#available[@]} > 0)) || exit 0
 
 folder=$(mktemp -d)
 world=''
@@ -86,7 +87,7 @@ leave() {
 }
 trap leave EXIT
 
-# Starts a world in a folder of its own, and finds out where Kafka's clients reach it.
+# Starts a cluster in its own directory, and looks up the addresses of its Kafka listeners.
 start() {
     "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}" >"$folder/$1.log" 2>&1 &
     world=$!
@@ -99,9 +100,9 @@ start() {
     export KAFKA_US KAFKA_EU MERIDIAN_CLUSTER=$folder/$1/cluster.json
 }
 
-# Runs the clients that are there, with what is for a world of this kind.
+# Runs each available client's tests for this kind of cluster.
 all() {
-    for client in "${there[@]}"; do
+    for client in "${available[@]}"; do
         printf 'Kafka clients: %s, in a %s world\n' "$client" "$1"
         "test_$client" "$1"
     done
@@ -135,8 +136,8 @@ test_tools() {
 unset MERIDIAN_API_KEY MERIDIAN_API_KEY_FILE MERIDIAN_TLS_CA MERIDIAN_ENDPOINT MERIDIAN_CONTEXT
 start plain --regions us,eu --nodes 3 --processes --respawn
 all plain
-# These kill nodes. The elections that follow are to disturb no other test.
-[[ " ${there[*]} " != *' go '* ]] || go_test -run '^TestNode'
+# These tests kill nodes. They run separately, so that the resulting elections disturb no other test.
+[[ " ${available[*]} " != *' go '* ]] || go_test -run '^TestNode'
 end
 start secure --regions us --secure
 export MERIDIAN_TLS_CA=$folder/secure/pki/ca.crt

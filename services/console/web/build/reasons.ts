@@ -1,4 +1,4 @@
-// What to do about each reason that a node refuses with, from the manual's page: that is made from the nodes' own table.
+// A Vite plugin that extracts the remedy for each error reason from the manual, which is generated from the nodes' error table.
 
 import { readFileSync } from 'node:fs';
 import type { Plugin } from 'vite';
@@ -6,19 +6,19 @@ import type { Plugin } from 'vite';
 const MODULE = 'virtual:reasons';
 const RESOLVED = `\0${MODULE}`;
 
-/** What the tables of docs/reference/errors.md have in their last column, `what to do`, by the reason in their first. */
+/** Maps each reason in the tables of docs/reference/errors.md (first column) to its remedy (last column, `what to do`). */
 export function remedies(page: string): Record<string, string> {
-  const found: Record<string, string> = {};
+  const byReason: Record<string, string> = {};
   for (const line of page.split('\n')) {
     const cells = line.split('|').map((cell) => cell.trim());
     const reason = /^`([A-Z_]+)`$/.exec(cells[1] ?? '')?.[1];
-    // Errors come first: of a fault of a link with the same name more is told there.
-    if (reason !== undefined) found[reason] ??= (cells.at(-2) ?? '').replaceAll('`', '');
+    // The first entry wins: the errors table comes first, and is more detailed than the entry for a link fault of the same name.
+    if (reason !== undefined) byReason[reason] ??= (cells.at(-2) ?? '').replaceAll('`', '');
   }
-  return found;
+  return byReason;
 }
 
-/** Gives the table as the module `virtual:reasons`. */
+/** Provides the remedies as the module `virtual:reasons`. */
 export function reasons(): Plugin {
   const page = new URL('../../../../docs/reference/errors.md', import.meta.url);
   return {

@@ -1,4 +1,4 @@
-// A node that is not there, to develop pages without one: `npm run dev -- --mode fake`. Never part of a build.
+// A fake backend for developing the console without a node: `npm run dev -- --mode fake`. Never part of a build.
 
 import { create } from '@bufbuild/protobuf';
 import { Code, ConnectError, createRouterTransport, type HandlerContext } from '@connectrpc/connect';
@@ -12,7 +12,7 @@ import { QueueService } from '../src/gen/meridian/v1/queues_pb';
 import { StreamService } from '../src/gen/meridian/v1/streams_pb';
 import { groupCalls, queueCalls } from './groups';
 import { accessCalls, eventCalls, laneCalls, streamCalls } from './streams';
-import { FakeWorld } from './world';
+import { FakeCluster } from './cluster';
 
 const CONFIGURATION = `[node]
 id = 1
@@ -44,7 +44,7 @@ meridian_held_limit_bytes 10737418240
 `;
 
 export function fakeBackend(): Backend {
-  const world = new FakeWorld(Number(import.meta.env.VITE_REGIONS ?? 3));
+  const cluster = new FakeCluster(Number(import.meta.env.VITE_REGIONS ?? 3));
   let session: Session = {
     login: import.meta.env.VITE_LOGIN === undefined ? 'none' : 'required',
     principal: null,
@@ -54,25 +54,25 @@ export function fakeBackend(): Backend {
   const transport = createRouterTransport(({ service }) => {
     service(ClusterService, {
       ...laneCalls,
-      getWorld: ({ historyMs }) => world.now(Number(historyMs)),
-      getTopology: (_, context) => world.topology(asked(world, context)),
-      listShards: (_, context) => world.shards(asked(world, context)),
+      getWorld: ({ historyMs }) => cluster.now(Number(historyMs)),
+      getTopology: (_, context) => cluster.topology(targetNode(cluster, context)),
+      listShards: (_, context) => cluster.shards(targetNode(cluster, context)),
       getLag: (_, context) => {
-        asked(world, context);
+        targetNode(cluster, context);
         return {};
       },
       getNode: (_, context) => {
-        const { node, usage } = world.node(asked(world, context));
+        const { node, usage } = cluster.node(targetNode(cluster, context));
         return create(GetNodeResponseSchema, {
           ...(node && { node }),
           ...(usage && { usage }),
           configuration: CONFIGURATION,
-          // The second region missed something.
+          // The second region reports a gap.
           metrics: node?.region === 'eu' ? `${METRICS}meridian_gap_events{region="eu"} 22292\n` : METRICS,
         });
       },
       drainNode: ({ node, undo }) => {
-        world.drain(node, !undo);
+        cluster.drain(node, !undo);
         return {};
       },
       removeNode: () => {
@@ -103,9 +103,9 @@ export function fakeBackend(): Backend {
   };
 }
 
-/** The node that a call names, if it lives. */
-function asked(world: FakeWorld, { requestHeader }: HandlerContext): number {
+/** Returns the id of the node that a request targets. Throws if that node is down. */
+function targetNode(cluster: FakeCluster, { requestHeader }: HandlerContext): number {
   const node = Number(requestHeader.get('meridian-node') ?? 1);
-  if (world.node(node).node?.live === true) return node;
+  if (cluster.node(node).node?.live === true) return node;
   throw new ConnectError(`node ${node} is not reached from here`, Code.Unavailable);
 }

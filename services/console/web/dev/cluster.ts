@@ -1,4 +1,4 @@
-// A made-up world: the first region publishes, the last one is down, and its neighbour catches up.
+// A fake cluster in which the first region publishes, the second is catching up, and the last is down.
 
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import {
@@ -15,18 +15,18 @@ import {
   WorldNodeSchema,
 } from '../src/gen/meridian/v1/cluster_pb';
 
-const NAMES = ['us', 'eu', 'ap', 'sa', 'af', 'au', 'jp', 'ca', 'in', 'uk'];
-const NODES = 3;
+const REGION_NAMES = ['us', 'eu', 'ap', 'sa', 'af', 'au', 'jp', 'ca', 'in', 'uk'];
+const NODES_PER_REGION = 3;
 const SHARDS = 8;
 const GIB = 1n << 30n;
 const STEP_MS = 10_000;
 
-export class FakeWorld {
+export class FakeCluster {
   private readonly names: string[];
   private readonly drained = new Set<number>();
 
   constructor(regions: number) {
-    this.names = NAMES.slice(0, regions);
+    this.names = REGION_NAMES.slice(0, regions);
   }
 
   drain(node: number, isDrained: boolean): void {
@@ -35,7 +35,7 @@ export class FakeWorld {
   }
 
   node(id: number): WorldNode {
-    const region = this.names[Math.floor((id - 1) / NODES)] ?? 'us';
+    const region = this.names[Math.floor((id - 1) / NODES_PER_REGION)] ?? 'us';
     const isDown = this.isDown(region);
     const usage = {
       version: '0.2.0',
@@ -64,15 +64,15 @@ export class FakeWorld {
     const now = Date.now();
     const times = Array.from(
       { length: Math.floor(historyMs / STEP_MS) },
-      (_, at) => now - historyMs + at * STEP_MS,
+      (_, index) => now - historyMs + index * STEP_MS,
     );
     return create(GetWorldResponseSchema, {
       clusterUuid: '0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21',
       node: 1,
       region: 'us',
       atMs: BigInt(now),
-      regions: this.names.map((name, at) => ({
-        id: at + 1,
+      regions: this.names.map((name, index) => ({
+        id: index + 1,
         name,
         incarnation: 1,
         shards: SHARDS,
@@ -80,15 +80,15 @@ export class FakeWorld {
         unreachable: this.isDown(name) ? 'no response from nodes 7, 8, 9: connection refused' : '',
         atRisk: this.isDown(name)
           ? { unknownShards: SHARDS }
-          : at === 0
+          : index === 0
             ? { events: BigInt(1200 + (now % 90)), bytes: 1_300_000n, oldestMs: 180n }
             : {},
-        published: { events: publishedAt(now, at), bytes: publishedAt(now, at) * 1100 },
-        nodes: this.nodesOf(at).map((id) => this.node(id)),
+        published: { events: publishRate(now, index), bytes: publishRate(now, index) * 1100 },
+        nodes: this.nodesOf(index).map((id) => this.node(id)),
         history: times.map((ms) => ({
           atMs: BigInt(ms),
-          published: { events: publishedAt(ms, at), bytes: 0 },
-          atRiskEvents: BigInt(Math.round(publishedAt(ms, at) / 8)),
+          published: { events: publishRate(ms, index), bytes: 0 },
+          atRiskEvents: BigInt(Math.round(publishRate(ms, index) / 8)),
         })),
       })),
       links: this.names.flatMap((origin) =>
@@ -100,23 +100,23 @@ export class FakeWorld {
   }
 
   topology(node: number): GetTopologyResponse {
-    const rows = this.names.flatMap((_, at) => this.nodesOf(at)).map((id) => this.node(id).node);
+    const rows = this.names.flatMap((_, index) => this.nodesOf(index)).map((id) => this.node(id).node);
     return create(GetTopologyResponseSchema, {
-      regions: this.names.map((name, at) => ({ id: at + 1, name, incarnation: 1, shards: SHARDS })),
+      regions: this.names.map((name, index) => ({ id: index + 1, name, incarnation: 1, shards: SHARDS })),
       nodes: rows.flatMap((row) => row ?? []),
       node,
       region: this.node(node).node?.region ?? '',
-      replication: NODES,
-      deciders: [{ nodes: this.nodesOf(Math.floor((node - 1) / NODES)) }],
+      replication: NODES_PER_REGION,
+      deciders: [{ nodes: this.nodesOf(Math.floor((node - 1) / NODES_PER_REGION)) }],
     });
   }
 
   shards(node: number): ListShardsResponse {
-    const at = Math.floor((node - 1) / NODES);
-    const members = this.nodesOf(at);
+    const index = Math.floor((node - 1) / NODES_PER_REGION);
+    const members = this.nodesOf(index);
     const shards = this.names.flatMap((_, origin) =>
       Array.from({ length: SHARDS }, (_, number) => {
-        const leader = members[number % NODES] ?? node;
+        const leader = members[number % NODES_PER_REGION] ?? node;
         const appended = BigInt(100_000 * (origin + 1) + number - (leader === node ? 0 : number));
         return {
           origin: { region: origin + 1, incarnation: 1 },
@@ -133,15 +133,15 @@ export class FakeWorld {
         };
       }),
     );
-    return create(ListShardsResponseSchema, { node, region: this.names[at] ?? '', shards });
+    return create(ListShardsResponseSchema, { node, region: this.names[index] ?? '', shards });
   }
 
   private isDown(region: string): boolean {
-    return this.names.length > 2 && region === this.names.at(-1);
+    return this.names.length > 2 && region === this.names.index(-1);
   }
 
   private nodesOf(region: number): number[] {
-    return Array.from({ length: NODES }, (_, at) => region * NODES + at + 1);
+    return Array.from({ length: NODES_PER_REGION }, (_, index) => region * NODES_PER_REGION + index + 1);
   }
 
   private link(
@@ -153,7 +153,7 @@ export class FakeWorld {
     const isBehind = origin === 'us' && region === 'eu';
     const isCut = this.isDown(origin) || this.isDown(region);
     const events = isBehind ? BigInt(250_000 - (now % 60_000)) : isCut ? 12_000n : 0n;
-    const published = publishedAt(now, this.names.indexOf(origin));
+    const published = publishRate(now, this.names.indexOf(origin));
     const state = isCut
       ? WorldLink_State.UNREACHABLE
       : isBehind
@@ -183,7 +183,7 @@ export class FakeWorld {
   }
 }
 
-/** Busier by waves, each region at its own time. */
-function publishedAt(ms: number, region: number): number {
+/** Returns a region's publish rate at a time: a sine wave with a different phase for each region. */
+function publishRate(ms: number, region: number): number {
   return Math.max(0, Math.round(9000 / (region + 1) + 3000 * Math.sin(ms / 400_000 + region)));
 }

@@ -1,4 +1,4 @@
-// Consumer groups and work queues that are made up. They change as somebody creates, changes, resets and deletes them.
+// Fake consumer groups and work queues, which can be created, updated, reset and deleted.
 
 import { create } from '@bufbuild/protobuf';
 import { Code, ConnectError, type ServiceImpl } from '@connectrpc/connect';
@@ -17,18 +17,18 @@ const groups = new Map<string, Group>(
     { group: 'billing', members: 3, scope: GroupScope.REGION, shrinks: true },
     { group: 'mail', members: 0, scope: GroupScope.GLOBAL, shrinks: false },
     { group: 'search-index', members: 1, scope: GroupScope.REGION, shrinks: false },
-  ].map((one) => [one.group, made(one)]),
+  ].map((options) => [options.group, fakeGroup(options)]),
 );
 
-interface Made {
+interface GroupOptions {
   group: string;
   members: number;
   scope: GroupScope;
   shrinks: boolean;
 }
 
-function made({ group, members, scope, shrinks }: Made): Group {
-  const name = (at: number) => `0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e2${at}`;
+function fakeGroup({ group, members, scope, shrinks }: GroupOptions): Group {
+  const name = (index: number) => `0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e2${index}`;
   const lag = (events: bigint) => ({
     events,
     bytes: events * 130n,
@@ -39,11 +39,11 @@ function made({ group, members, scope, shrinks }: Made): Group {
     group,
     scope,
     activeRegion: 'us',
-    members: Array.from({ length: members }, (_, at) => ({
-      member: name(at),
-      instance: at === 0 ? `${group}-0` : '',
-      host: `pod-${at}.${group}`,
-      silentMs: BigInt(at * 900),
+    members: Array.from({ length: members }, (_, index) => ({
+      member: name(index),
+      instance: index === 0 ? `${group}-0` : '',
+      host: `pod-${index}.${group}`,
+      silentMs: BigInt(index * 900),
     })),
     partitions: Array.from({ length: PARTITIONS }, (_, partition) => ({
       partition,
@@ -57,7 +57,7 @@ function made({ group, members, scope, shrinks }: Made): Group {
   });
 }
 
-const mails = made({ group: 'mails', members: 2, scope: GroupScope.REGION, shrinks: true });
+const mails = fakeGroup({ group: 'mails', members: 2, scope: GroupScope.REGION, shrinks: true });
 groups.set('mails', {
   ...mails,
   queue: create(QueueSettingsSchema, {
@@ -70,10 +70,10 @@ groups.set('mails', {
   queueCounts: create(QueueCountsSchema, { leased: 12n, delayed: 3n, behindKeys: 7n, dead: 2n, lost: 1n }),
 });
 
-function found(group: string): Group {
-  const known = groups.get(group);
-  if (known === undefined) throw new ConnectError(`there is no group ${group}`, Code.NotFound);
-  return known;
+function requireGroup(group: string): Group {
+  const existing = groups.get(group);
+  if (existing === undefined) throw new ConnectError(`stored is no group ${group}`, Code.NotFound);
+  return existing;
 }
 
 export const groupCalls: Partial<ServiceImpl<typeof GroupService>> = {
@@ -87,35 +87,35 @@ export const groupCalls: Partial<ServiceImpl<typeof GroupService>> = {
       isQueue: queue !== undefined,
     })),
   }),
-  getGroup: ({ group }) => ({ group: found(group) }),
+  getGroup: ({ group }) => ({ group: requireGroup(group) }),
   createGroup: ({ group, scope }) => {
-    const known = groups.get(group);
-    const there = known ?? made({ group, members: 0, scope, shrinks: false });
-    groups.set(group, there);
-    return { group: there, existed: known !== undefined };
+    const existing = groups.get(group);
+    const stored = existing ?? fakeGroup({ group, members: 0, scope, shrinks: false });
+    groups.set(group, stored);
+    return { group: stored, existed: existing !== undefined };
   },
   resetGroup: ({ group, to }) => ({
-    before: found(group).cursor,
+    before: requireGroup(group).cursor,
     after: new Uint8Array(24).fill(1, 1),
     again: to?.from.case === 'latest' ? 0n : 120_000n,
     skipped: to?.from.case === 'earliest' ? 0n : 2800n,
   }),
   deleteGroup: ({ group }) => {
-    groups.delete(found(group).group);
+    groups.delete(requireGroup(group).group);
     return {};
   },
 };
 
 export const queueCalls: Partial<ServiceImpl<typeof QueueService>> = {
   putQueue: ({ group, settings }) => {
-    const known = groups.get(group);
-    const there = known ?? made({ group, members: 0, scope: GroupScope.REGION, shrinks: false });
+    const existing = groups.get(group);
+    const stored = existing ?? fakeGroup({ group, members: 0, scope: GroupScope.REGION, shrinks: false });
     const queue = create(QueueSettingsSchema, settings);
     queue.deadLetters ||= `flights.${group}.dead`;
-    groups.set(group, { ...there, queue });
-    return { settings: queue, existed: known !== undefined };
+    groups.set(group, { ...stored, queue });
+    return { settings: queue, existed: existing !== undefined };
   },
-  // Each offset is in another state.
+  // The state depends on the offset, so that every state can be displayed.
   getQueuedEvent: ({ offset }) => ({
     state: (Number(offset) % GetQueuedEventResponse_State.DEAD) + 1,
     worker: 'pod-0.mails',
@@ -126,7 +126,7 @@ export const queueCalls: Partial<ServiceImpl<typeof QueueService>> = {
     behindLane: { partition: 1, origin: { region: 1, incarnation: 1 } },
   }),
   redrive: ({ group, maxEvents }) => {
-    const queue = found(group);
+    const queue = requireGroup(group);
     const dead = queue.queueCounts?.dead ?? 0n;
     const redriven = maxEvents === 0 ? Number(dead) : Math.min(maxEvents, Number(dead));
     if (queue.queueCounts) {

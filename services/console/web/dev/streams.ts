@@ -1,4 +1,4 @@
-// Streams, events and accounts that are made up.
+// Fake streams, events and accounts.
 
 import { Code, ConnectError, type HandlerContext, type ServiceImpl } from '@connectrpc/connect';
 import type { AccessService } from '../src/gen/meridian/v1/access_pb';
@@ -10,13 +10,13 @@ import { decodeCursor } from '../src/streams/trim/cursor';
 const STREAMS = 100_000;
 const PARTITIONS = 1024;
 const CREATED = 1_750_000_000_000n;
-/** Events a second; `VITE_RATE=50000 npm run dev -- --mode fake` for a flood. */
+/** Events per second. Use `VITE_RATE=50000 npm run dev -- --mode fake` to simulate a high load. */
 const RATE = Number(import.meta.env.VITE_RATE ?? 20);
 const TICK_MS = 100;
-/** Of stream-3 the last region does not say what it keeps, and no change of it is taken. */
-const TROUBLED = 3;
-/** What a lane has kept: so many events of this size, one in so many milliseconds. */
-const KEPT = { events: 5000n, bytes: 130n, everyMs: 10_000n };
+/** The index of the stream whose updates fail, and whose retention the last region does not report. */
+const FAILING_STREAM = 3;
+/** The contents of each lane: the number of events, the size of each, and the interval between them. */
+const RETAINED = { events: 5000n, bytes: 130n, intervalMs: 10_000n };
 const KEYS = 7;
 
 const bytes = (text: string) => new TextEncoder().encode(text);
@@ -29,38 +29,38 @@ const sleep = (ms: number, { signal }: HandlerContext) =>
     });
   });
 
-/** What was done since the page was loaded, by the number of a stream: its settings, and where its lanes begin. */
+/** Settings updates and trim offsets since the page was loaded, by stream index. */
 const changed = new Map<number, { settings: StreamSettings; version: bigint }>();
 const trimmed = new Map<number, bigint>();
-const numberOf = (name: { stream: string } | undefined) => Number(name?.stream.replace(/\D/g, '') ?? 0);
-/** All lanes are alike. */
+const streamIndex = (name: { stream: string } | undefined) => Number(name?.stream.replace(/\D/g, '') ?? 0);
+/** Returns a cursor's first offset. All fake lanes have the same offsets. */
 const offsetOf = (cursor: Uint8Array) => [...decodeCursor(cursor).values()][0] ?? 0n;
 
-/** Of 100,000 streams the one of that number. */
-function stream(at: number) {
-  const labels: Record<string, string> = at % 3 === 0 ? { team: 'payments', note: '=cmd|x <b>שלום</b>' } : {};
+/** Returns the fake stream with the given index. */
+function stream(index: number) {
+  const labels: Record<string, string> = index % 3 === 0 ? { team: 'payments', note: '=cmd|x <b>שלום</b>' } : {};
   return {
-    id: BigInt(at + 1),
-    name: { tenant: 'default', stream: at === 0 ? 'x'.repeat(249) : `stream-${at}` },
+    id: BigInt(index + 1),
+    name: { tenant: 'default', stream: index === 0 ? 'x'.repeat(249) : `stream-${index}` },
     settings: {
-      partitions: at % 100 === 1 ? PARTITIONS : 4,
+      partitions: index % 100 === 1 ? PARTITIONS : 4,
       labels,
-      minRegions: at % 4 === 2 ? 2 : 0,
-      ...(at % 2 === 0 && {
+      minRegions: index % 4 === 2 ? 2 : 0,
+      ...(index % 2 === 0 && {
         retentionMs: 604_800_000n,
         regionRetention: { eu: { retentionMs: 86_400_000n } },
       }),
     },
-    createdAtMs: CREATED + BigInt(at * 1000),
+    createdAtMs: CREATED + BigInt(index * 1000),
     version: 1n,
-    ...changed.get(at),
+    ...changed.get(index),
   };
 }
 
 export const streamCalls: Partial<ServiceImpl<typeof StreamService>> = {
   listStreams: ({ nameContains, pageSize, pageToken }) => {
-    const all = Array.from({ length: STREAMS }, (_, at) => at).filter((at) =>
-      `stream-${at}`.includes(nameContains.toLowerCase()),
+    const all = Array.from({ length: STREAMS }, (_, index) => index).filter((index) =>
+      `stream-${index}`.includes(nameContains.toLowerCase()),
     );
     const from = Number(pageToken || 0);
     const until = from + (pageSize || 1000);
@@ -68,7 +68,7 @@ export const streamCalls: Partial<ServiceImpl<typeof StreamService>> = {
     return { streams: all.slice(from, until).map(stream), total: BigInt(all.length), nextPageToken: next };
   },
   getStream: ({ stream: name }) => ({
-    stream: { ...stream(numberOf(name)), ...(name && { name }) },
+    stream: { ...stream(streamIndex(name)), ...(name && { name }) },
   }),
   createStream: ({ stream: name, settings }) => ({
     stream: { id: 7n, ...(name && { name }), ...(settings && { settings }) },
@@ -76,16 +76,16 @@ export const streamCalls: Partial<ServiceImpl<typeof StreamService>> = {
     unheard: [{ id: 7, region: 'ap' }],
   }),
   trimStream: ({ stream: name, before }) => {
-    trimmed.set(numberOf(name), offsetOf(before));
+    trimmed.set(streamIndex(name), offsetOf(before));
     return {};
   },
   updateStream: ({ stream: name, settings, expectedVersion }) => {
-    const at = numberOf(name);
-    if (at === TROUBLED || settings === undefined) {
+    const index = streamIndex(name);
+    if (index === FAILING_STREAM || settings === undefined) {
       throw new ConnectError('the settings were changed concurrently', Code.Aborted);
     }
-    changed.set(at, { settings, version: expectedVersion + 1n });
-    return { stream: stream(at) };
+    changed.set(index, { settings, version: expectedVersion + 1n });
+    return { stream: stream(index) };
   },
   deleteStream: () => ({ unheard: [{ id: 7, region: 'ap' }] }),
   listDeletions: () => ({
@@ -102,34 +102,34 @@ export const streamCalls: Partial<ServiceImpl<typeof StreamService>> = {
   settleDeletion: () => ({}),
 };
 
-const begun = Date.now();
+const startMs = Date.now();
 const lane = (partition: number, region: number) => ({
   streamId: 1n,
   partition,
   origin: { region, incarnation: 1 },
 });
-/** Of the node that is asked: three in each region. */
+/** Returns the region of the node that a request targets. Each region has three nodes. */
 const regionOf = (headers: Headers) =>
   ['us', 'eu', 'ap'][Math.floor((Number(headers.get('meridian-node') ?? 1) - 1) / 3)] ?? 'us';
 const written = (partition: number, region: number) =>
-  BigInt(Math.floor(((Date.now() - begun) * RATE) / 4000 / region) + partition);
+  BigInt(Math.floor(((Date.now() - startMs) * RATE) / 4000 / region) + partition);
 
-const most = (a: bigint, b: bigint) => (a > b ? a : b);
+const max = (a: bigint, b: bigint) => (a > b ? a : b);
 
-/** Where a lane would begin in a region; it may be beyond its ends. */
+/** Returns a lane's first retained offset in a region under `whatIf`. The result may be outside the lane's range. */
 function keptFrom(whatIf: GetRetentionRequest['whatIf'], region: string, now: bigint): bigint {
-  const leaving = (bound: bigint | undefined, each: bigint) =>
-    bound === undefined ? 0n : KEPT.events - bound / each;
+  const expiredCount = (bound: bigint | undefined, perEvent: bigint) =>
+    bound === undefined ? 0n : RETAINED.events - bound / perEvent;
   switch (whatIf.case) {
     case 'trimmedBefore':
       return offsetOf(whatIf.value);
     case 'receivedBeforeMs':
-      return leaving(now - whatIf.value, KEPT.everyMs);
+      return expiredCount(now - whatIf.value, RETAINED.intervalMs);
     case 'settings': {
       const all = whatIf.value;
       const { retentionMs = all.retentionMs, retentionBytes = all.retentionBytes } =
         all.regionRetention[region] ?? {};
-      return most(leaving(retentionMs, KEPT.everyMs), leaving(retentionBytes, KEPT.bytes));
+      return max(expiredCount(retentionMs, RETAINED.intervalMs), expiredCount(retentionBytes, RETAINED.bytes));
     }
     default:
       return 0n;
@@ -141,13 +141,13 @@ export const laneCalls: Pick<
   'listLanes' | 'getRetention' | 'listGaps' | 'digestLanes'
 > = {
   getRetention: ({ stream: name, whatIf }, { requestHeader }) => {
-    const [region, at, now] = [regionOf(requestHeader), numberOf(name), BigInt(Date.now())];
-    if (region === 'ap' && at === TROUBLED) throw new ConnectError('ap is unreachable', Code.Unavailable);
+    const [region, index, now] = [regionOf(requestHeader), streamIndex(name), BigInt(Date.now())];
+    if (region === 'ap' && index === FAILING_STREAM) throw new ConnectError('ap is unreachable', Code.Unavailable);
     const isHolding = region === 'us' && whatIf.case === undefined;
-    const first = trimmed.get(at) ?? 0n;
-    const going = isHolding ? 1234n : keptFrom(whatIf, region, now);
+    const first = trimmed.get(index) ?? 0n;
+    const retainedFrom = isHolding ? 1234n : keptFrom(whatIf, region, now);
     return {
-      streamId: stream(at).id,
+      streamId: stream(index).id,
       region,
       retentionMs: region === 'eu' ? 86_400_000n : 604_800_000n,
       nowMs: now,
@@ -156,24 +156,24 @@ export const laneCalls: Pick<
         lane: lane(partition, 1),
         originRegion: 'us',
         first,
-        next: KEPT.events,
-        bytes: (KEPT.events - first) * KEPT.bytes,
-        oldestMs: now - (KEPT.events - first) * KEPT.everyMs,
-        keptFrom: most(first, going < KEPT.events ? going : KEPT.events),
+        next: RETAINED.events,
+        bytes: (RETAINED.events - first) * RETAINED.bytes,
+        oldestMs: now - (RETAINED.events - first) * RETAINED.intervalMs,
+        keptFrom: max(first, retainedFrom < RETAINED.events ? retainedFrom : RETAINED.events),
         ...(isHolding && { unreadBy: ['ap'], isHeld: partition === 0 }),
       })),
     };
   },
   listGaps: ({ tenant }, { requestHeader }) => {
     const region = regionOf(requestHeader);
-    const gap = (at: number, more: object) => ({
-      lane: lane(at % 4, 1),
+    const gap = (index: number, overrides: object) => ({
+      lane: lane(index % 4, 1),
       originRegion: 'us',
-      stream: at % 2 === 0 ? 'stream-2' : 'x'.repeat(249),
-      first: 1000n * BigInt(at),
-      next: 1000n * BigInt(at) + (at === 3 ? 1n : 22_292n),
-      sinceMs: BigInt(Date.now() - at * 7_000_000),
-      ...more,
+      stream: index % 2 === 0 ? 'stream-2' : 'x'.repeat(249),
+      first: 1000n * BigInt(index),
+      next: 1000n * BigInt(index) + (index === 3 ? 1n : 22_292n),
+      sinceMs: BigInt(Date.now() - index * 7_000_000),
+      ...overrides,
     });
     const all = [
       gap(1, {}),
@@ -218,21 +218,21 @@ export const laneCalls: Pick<
 };
 
 const VALUES = [
-  (at: number) =>
-    `{"order":${at},"customer":"ada","total":12345678901234567890,"items":[{"sku":"a-1","count":2}],"note":null}`,
+  (index: number) =>
+    `{"order":${index},"customer":"ada","total":12345678901234567890,"items":[{"sku":"a-1","count":2}],"note":null}`,
   () => '<img src=x onerror=alert(1)> <b>not bold</b>',
   () => '=HYPERLINK("http://127.0.0.1/","click")',
   () => 'שלום עולם \u202egnp.exe',
   () => 'line one\nline two\u0007',
 ];
-const MEBIBYTE = new Uint8Array(1 << 20).map((_, at) => at);
+const MEBIBYTE = new Uint8Array(1 << 20).map((_, index) => index);
 
 function event(
-  at: number,
+  index: number,
 ): Omit<Event, '$typeName' | 'headers'> & { headers: { key: string; value: Uint8Array }[] } {
-  const value = at === 96 ? MEBIBYTE : bytes(VALUES[at % VALUES.length]?.(at) ?? '');
+  const value = index === 96 ? MEBIBYTE : bytes(VALUES[index % VALUES.length]?.(index) ?? '');
   return {
-    ...(at % 5 !== 4 && { key: bytes(`customer-${at % KEYS}`) }),
+    ...(index % 5 !== 4 && { key: bytes(`customer-${index % KEYS}`) }),
     value,
     headers: [
       { key: 'traceparent', value: bytes('00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01') },
@@ -252,25 +252,25 @@ export const eventCalls: Partial<ServiceImpl<typeof EventService>> = {
     };
     yield { response: { case: 'started' as const, value: { cursor: cursor(), latestByKey } } };
     if (latestByKey && from.case === 'earliest') {
-      next = Number(KEPT.events);
+      next = Number(RETAINED.events);
       const now = BigInt(Date.now());
-      const events = Array.from({ length: KEYS }, (_, at) => next - KEYS + at).map((at) => ({
-        offset: BigInt(at),
+      const events = Array.from({ length: KEYS }, (_, index) => next - KEYS + index).map((index) => ({
+        offset: BigInt(index),
         timestampMs: now,
-        ...event(at),
+        ...event(index),
       }));
       yield { response: { case: 'events' as const, value: { lane: lane(0, 1), hlc: now << 16n, events } } };
       yield { response: { case: 'mark' as const, value: { cursor: cursor(), caughtUp: true } } };
-      // Time to look at them, before more come.
+      // Leave time to inspect these events before more arrive.
       await sleep(5000, context);
     }
     while (!context.signal.aborted) {
       const count = Math.max(1, Math.round((RATE * TICK_MS) / 1000));
       const now = BigInt(Date.now());
-      const events = Array.from({ length: count }, (_, at) => ({
-        offset: BigInt(next + at),
+      const events = Array.from({ length: count }, (_, index) => ({
+        offset: BigInt(next + index),
         timestampMs: now,
-        ...event(next + at),
+        ...event(next + index),
       }));
       next += count;
       yield {
@@ -294,25 +294,25 @@ export const eventCalls: Partial<ServiceImpl<typeof EventService>> = {
 };
 
 async function* audit(context: HandlerContext) {
-  const event = (at: number) => ({
-    id: `c${at}`,
-    stage: at % 4 === 3 ? 'refused' : at === 2 ? 'requested' : 'completed',
-    time_ms: Date.now() - at * 60_000,
-    principal: at % 2 === 0 ? 'user:ada@example.com' : 'service:billing',
+  const event = (index: number) => ({
+    id: `c${index}`,
+    stage: index % 4 === 3 ? 'refused' : index === 2 ? 'requested' : 'completed',
+    time_ms: Date.now() - index * 60_000,
+    principal: index % 2 === 0 ? 'user:ada@example.com' : 'service:billing',
     from: '10.0.0.7:56460',
     node: 1,
     region: 'us',
-    call: at % 4 === 3 ? 'StreamService.DeleteStream' : 'StreamService.CreateStream',
-    on: `default/orders-${at}`,
+    call: index % 4 === 3 ? 'StreamService.DeleteStream' : 'StreamService.CreateStream',
+    on: `default/orders-${index}`,
     details: { partitions: 4 },
-    outcome: at === 2 ? undefined : at % 4 === 3 ? 'PERMISSION_DENIED' : 'OK',
+    outcome: index === 2 ? undefined : index % 4 === 3 ? 'PERMISSION_DENIED' : 'OK',
     message:
-      at % 4 === 3 ? 'service:billing does not have permission manage-streams on default/orders' : undefined,
-    count: at % 8 === 7 ? 1200 : 1,
+      index % 4 === 3 ? 'service:billing does not have permission manage-streams on default/orders' : undefined,
+    count: index % 8 === 7 ? 1200 : 1,
   });
-  const events = Array.from({ length: 500 }, (_, at) => ({
-    offset: BigInt(at),
-    value: bytes(JSON.stringify(event(499 - at))),
+  const events = Array.from({ length: 500 }, (_, index) => ({
+    offset: BigInt(index),
+    value: bytes(JSON.stringify(event(499 - index))),
   }));
   yield { response: { case: 'events' as const, value: { lane: lane(0, 1), events } } };
   yield { response: { case: 'mark' as const, value: { cursor: Uint8Array.of(1), caughtUp: true } } };

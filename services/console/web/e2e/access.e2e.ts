@@ -1,29 +1,29 @@
-// Who may do what, in a browser, against a world that asks who calls.
+// Browser tests of access control, against a cluster that requires authentication.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { barriers, launch, open, picture } from './browser';
-import { LiveWorld } from './live-world';
+import { a11yViolations, launch, open, screenshot } from './browser';
+import { TestCluster } from './test-cluster';
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([launch(), LiveWorld.start({ secure: true })]);
+  [browser, cluster] = await Promise.all([launch(), TestCluster.start({ secure: true })]);
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
-test('a program gets an account, a grant and a key, may do that and nothing else, and all of it is on record', async () => {
-  const { page, errors } = await open(browser, `${world.console}/access`);
+test('a service account gets a grant and a key, is limited to them, and is audited', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/access`);
   const logIn = async (key: string) => {
     await page.getByLabel('API key').fill(key);
     await page.getByRole('button', { name: 'Log in' }).click();
   };
-  await logIn(world.ownersKey());
+  await logIn(cluster.ownerKey());
   await page.getByText('owner', { exact: true }).first().waitFor();
 
   await page.getByRole('link', { name: 'Service accounts' }).click();
@@ -38,7 +38,7 @@ test('a program gets an account, a grant and a key, may do that and nothing else
   await page.getByRole('button', { name: 'Grant publisher…' }).click();
   await page.getByRole('button', { name: 'Create', exact: true }).click();
   await page.getByText('Allowed.', { exact: true }).waitFor();
-  expect(await barriers(page)).toEqual([]);
+  expect(await a11yViolations(page)).toEqual([]);
 
   await page.getByRole('link', { name: 'API keys' }).click();
   await page.getByRole('button', { name: 'Create API key…' }).click();
@@ -50,7 +50,7 @@ test('a program gets an account, a grant and a key, may do that and nothing else
 
   await page.getByRole('link', { name: 'Audit log' }).click();
   await page.getByText('CreateApiKey').first().waitFor();
-  await picture(page, 'audit');
+  await screenshot(page, 'audit');
 
   await page.getByRole('button', { name: 'Log out' }).click();
   await logIn(secret);

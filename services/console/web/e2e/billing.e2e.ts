@@ -1,11 +1,11 @@
-// From nothing to a proven invoice, in a browser, against a world with windows of a second. Each test goes on from the one before.
+// Browser tests of billing, from enabling metering with one-second windows to a verified invoice. Each test builds on the previous one.
 
 import { readFileSync } from 'node:fs';
 import type { Browser, Locator, Page } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { barriers, launch, open, picture } from './browser';
+import { a11yViolations, launch, open, screenshot } from './browser';
 import { FakeClock } from './clock';
-import { LiveWorld } from './live-world';
+import { TestCluster } from './test-cluster';
 
 const CARD = `currency = "EUR"
 
@@ -18,15 +18,15 @@ unit = "KiB"
 free = 1
 price = 0.05
 `;
-/** It has to stay text. */
+/** Contains markup, which the console must display as text. */
 const DISPLAY_NAME = 'Acme <b>& Söhne</b>';
-const EVENTS = Array.from({ length: 2000 }, (_, at) => `${(at * 2_654_435_761) % 2 ** 32}\n`).join('');
-const SOON = { timeout: 60_000 };
-/** No day or month ends during the tests. */
+const EVENTS = Array.from({ length: 2000 }, (_, index) => `${(index * 2_654_435_761) % 2 ** 32}\n`).join('');
+const POLL_OPTIONS = { timeout: 60_000 };
+/** A clock in the middle of a day and a month, so that neither ends during the tests. */
 const clock = new FakeClock('2026-06-15T12:00:00Z');
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 let page: Page;
 let errors: string[];
 
@@ -35,7 +35,7 @@ const link = (name: string) => page.getByRole('link', { name, exact: true });
 const dialog = () => page.getByRole('dialog');
 const field = (label: string) => dialog().getByLabel(label, { exact: true });
 const row = (text: string) => page.getByRole('row').filter({ hasText: text });
-const fact = (name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
+const definition = (name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const tabs = () => page.getByRole('navigation', { name: 'Billing pages' }).getByRole('link');
 const tab = (name: string) => tabs().filter({ hasText: name }).click();
 
@@ -44,9 +44,9 @@ async function confirm(word: string, verb: string): Promise<void> {
   await button(verb).click();
 }
 
-async function look(name: string): Promise<void> {
-  expect(await barriers(page)).toEqual([]);
-  await picture(page, `billing-${name}`);
+async function checkPage(name: string): Promise<void> {
+  expect(await a11yViolations(page)).toEqual([]);
+  await screenshot(page, `billing-${name}`);
 }
 
 async function logIn(key: string): Promise<void> {
@@ -54,27 +54,27 @@ async function logIn(key: string): Promise<void> {
   await button('Log in').click();
 }
 
-async function become(principal: string): Promise<void> {
-  const key = /mk_\S+/.exec(world.run(['api-key', 'create', principal]))?.[0] ?? '';
+async function logInAs(principal: string): Promise<void> {
+  const key = /mk_\S+/.exec(cluster.run(['api-key', 'create', principal]))?.[0] ?? '';
   await button('Log out').click();
   await logIn(key);
 }
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([
+  [browser, cluster] = await Promise.all([
     launch(),
-    LiveWorld.start({ regions: ['us', 'eu'], secure: true, env: clock.env }),
+    TestCluster.start({ regions: ['us', 'eu'], secure: true, env: clock.env }),
   ]);
-  ({ page, errors } = await open(browser, `${world.console}/billing`, { time: clock.now() }));
-  await logIn(world.ownersKey());
+  ({ page, errors } = await open(browser, `${cluster.console}/billing`, { time: clock.now() }));
+  await logIn(cluster.ownerKey());
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
-test('metering is begun, and a rate card is refused at its line, mended and applied', async () => {
+test('enables metering, reports the line of a rate card error, and applies the corrected card', async () => {
   await button('Enable metering…').click();
   await field('Window').fill('1s');
   await confirm('meter', 'Enable');
@@ -87,10 +87,10 @@ test('metering is begun, and a rate card is refused at its line, mended and appl
   await button('Validate').click();
   await dialog().getByText('BAD_RATE_CARD').waitFor();
   await dialog().getByText('Line 7: meter = "joy"').waitFor();
-  await look('card-refused');
+  await checkPage('card-refused');
   const buffer = Buffer.from(CARD.replace('0.05', '0.04'));
   await field('Upload file').setInputFiles({ name: 'list.toml', mimeType: 'text/plain', buffer });
-  await expect.poll(() => field('Definition').inputValue(), SOON).toContain('0.04');
+  await expect.poll(() => field('Definition').inputValue(), POLL_OPTIONS).toContain('0.04');
   await button('Apply').click();
   await button('Edit…').click();
   await field('Definition').fill(CARD);
@@ -100,8 +100,8 @@ test('metering is begun, and a rate card is refused at its line, mended and appl
   await page.getByText('price = 0.04').waitFor();
 });
 
-test("an organisation is made, and a change does not overwrite somebody else's", async () => {
-  for (const tenant of ['shop', 'lab']) world.run(['tenant', 'create', tenant]);
+test('creates an organisation and detects a concurrent update', async () => {
+  for (const tenant of ['shop', 'lab']) cluster.run(['tenant', 'create', tenant]);
   await tab('Organisations');
   await button('Create organisation…').click();
   await field('Name').fill('acme');
@@ -109,29 +109,29 @@ test("an organisation is made, and a change does not overwrite somebody else's",
   await field('Rate card').selectOption('list');
   await field('Tenants').fill('shop\nlab');
   await field('Tenant labels').fill('shop:team=web\nlab:team=data');
-  await look('new-organisation');
+  await checkPage('new-organisation');
   await button('Create').click();
   await link('acme').click();
   await page.getByRole('heading', { name: DISPLAY_NAME }).waitFor();
 
   await button('Edit…').click();
   await field('Owners').fill('user:ada@example.com');
-  world.run(['organisation', 'update', 'acme', '--label', 'cost-centre=4711']);
+  cluster.run(['organisation', 'update', 'acme', '--label', 'cost-centre=4711']);
   await button('Save').click();
   await dialog().getByText('VERSION_CONFLICT').waitFor();
   await button('Discard my changes and reload').click();
   await field('Owners').fill('user:ada@example.com');
   await button('Save').click();
-  await fact('Owners').getByText('user:ada@example.com').waitFor();
-  expect(await fact('Labels').textContent()).toBe('cost-centre=4711');
+  await definition('Owners').getByText('user:ada@example.com').waitFor();
+  expect(await definition('Labels').textContent()).toBe('cost-centre=4711');
 });
 
-test('what is published shows as usage and as spend, at an address that can be passed on', async () => {
+test('shows published events as usage and spend, at a shareable URL', async () => {
   for (const tenant of ['shop', 'lab']) {
-    world.run(['stream', 'create', 'orders', '--tenant', tenant]);
-    world.run(['publish', 'orders', '--tenant', tenant, '--file', '-', '--region', 'us'], EVENTS);
+    cluster.run(['stream', 'create', 'orders', '--tenant', tenant]);
+    cluster.run(['publish', 'orders', '--tenant', tenant, '--file', '-', '--region', 'us'], EVENTS);
   }
-  // All of it is booked once both regions have sealed a window that began afterwards.
+  // All usage is recorded once both regions have sealed a window that started after the publish.
   const published = clock.now();
   await tab('Usage');
   await page.getByRole('checkbox', { name: 'region' }).click();
@@ -143,11 +143,11 @@ test('what is published shows as usage and as spend, at an address that can be p
         .locator('time')
         .getAttribute('title')) ?? '',
     );
-  await expect.poll(sealed, SOON).toBeGreaterThan(published + 1000);
+  await expect.poll(sealed, POLL_OPTIONS).toBeGreaterThan(published + 1000);
   await page.reload();
   await row('shop').filter({ hasText: 'eu' }).getByText(/KiB$/).waitFor();
   await page.getByText('Ingress per day in').waitFor();
-  await look('usage');
+  await checkPage('usage');
 
   await tab('Spend');
   await page.getByLabel('Group by').selectOption('label:team');
@@ -155,9 +155,9 @@ test('what is published shows as usage and as spend, at an address that can be p
     .getByText(/[1-9].* EUR/)
     .waitFor();
   await page.getByText('available after 1 day of metering this month').waitFor();
-  const total = await fact('Total').textContent();
-  expect(world.run(['cost'])).toContain(total?.replace(' EUR', ''));
-  await look('spend');
+  const total = await definition('Total').textContent();
+  expect(cluster.run(['cost'])).toContain(total?.replace(' EUR', ''));
+  await checkPage('spend');
 });
 
 test('a quota is set, reached, changed and deleted', async () => {
@@ -168,8 +168,8 @@ test('a quota is set, reached, changed and deleted', async () => {
   await field('Egress').fill('10MiB');
   await button('Save').click();
   await row('streams').getByText('100%').waitFor();
-  expect(() => world.run(['stream', 'create', 'more', '--tenant', 'shop'])).toThrow(/quota/i);
-  await look('quotas');
+  expect(() => cluster.run(['stream', 'create', 'more', '--tenant', 'shop'])).toThrow(/quota/i);
+  await checkPage('quotas');
   await button('Edit quota for shop').first().click();
   await field('Streams').fill('4');
   await button('Save').click();
@@ -179,11 +179,11 @@ test('a quota is set, reached, changed and deleted', async () => {
   await page.getByText('No quotas apply to the tenants or principals that you can view.').waitFor();
 });
 
-test('a draft is sealed, saved, replayed, followed to its frames and credited', async () => {
+test('seals, downloads, replays, traces and credits an invoice', async () => {
   await tab('Invoices');
   await link('Draft for acme').click();
   await page.getByText('Draft: updated as usage accrues').waitFor();
-  const total = await fact('Total').textContent();
+  const total = await definition('Total').textContent();
   await button('Seal…').click();
   await confirm(await field('Month').inputValue(), 'Seal');
   await dialog().getByText('MONTH_OPEN').waitFor();
@@ -192,7 +192,7 @@ test('a draft is sealed, saved, replayed, followed to its frames and credited', 
   await link('INV-000001').click();
   await page.waitForURL('**/invoices/INV-000001');
   await page.getByText('Sealed early').waitFor();
-  expect(await fact('Total').textContent()).toBe(total);
+  expect(await definition('Total').textContent()).toBe(total);
 
   for (const [format, part] of Object.entries({
     PDF: '%PDF-',
@@ -209,7 +209,7 @@ test('a draft is sealed, saved, replayed, followed to its frames and credited', 
   }
   await button('Replay').click();
   await page.getByText('Verified: the invoice recomputed from').waitFor();
-  await look('invoice');
+  await checkPage('invoice');
   await button('Usage frames for line 1').click();
   await dialog().getByText('This matches the invoice line').waitFor();
   await dialog()
@@ -223,18 +223,18 @@ test('a draft is sealed, saved, replayed, followed to its frames and credited', 
   await field('Reason').fill('Goodwill');
   await confirm('INV-000001', 'Issue credit note');
   await page.getByRole('heading', { name: 'Credit note CN-000001' }).waitFor();
-  expect(await fact('Total').textContent()).toBe('-0.10 EUR');
+  expect(await definition('Total').textContent()).toBe('-0.10 EUR');
   await tab('Invoices');
   await row('CN-000001').waitFor();
 
   await tab('Reconciliation');
   await page.getByText('No alarms').waitFor();
   await row('gateways').first().waitFor();
-  await look('reconciliation');
+  await checkPage('reconciliation');
 });
 
-test("an organisation's owner reads its bills and keeps its budgets, and is offered nothing else", async () => {
-  await become('user:ada@example.com');
+test('an organisation owner can only read invoices and manage budgets', async () => {
+  await logInAs('user:ada@example.com');
   await page.getByText('This page is available only to principals with the billing role').waitFor();
   await tab('Budgets');
   expect(await tabs().allTextContents()).not.toContain('Reconciliation');
@@ -244,7 +244,7 @@ test("an organisation's owner reads its bills and keeps its budgets, and is offe
   await field('Tenant labels').fill('team=web');
   await button('Create').click();
   await row('acme/web').getByText('100% reached').waitFor();
-  await look('budgets');
+  await checkPage('budgets');
   await button('Edit budget acme/web').click();
   await field('Amount').fill('9007199254740993.01');
   await button('Save').click();
@@ -255,16 +255,16 @@ test("an organisation's owner reads its bills and keeps its budgets, and is offe
 
   await tab('Invoices');
   await link('INV-000001').click();
-  await fact('Total after credits').waitFor();
+  await definition('Total after credits').waitFor();
   expect(await button('Credit note…').count()).toBe(0);
   await link('list, version 2').click();
   await page.getByText('price = 0.05').waitFor();
   expect(await button('Edit…').count()).toBe(0);
 });
 
-test("a tenant's viewer sees its usage, and no other's, nor any price", async () => {
-  world.run(['grant', 'create', 'user:bob@example.com', 'viewer', 'lab/*']);
-  await become('user:bob@example.com');
+test('a tenant viewer sees only the usage of that tenant, without prices', async () => {
+  cluster.run(['grant', 'create', 'user:bob@example.com', 'viewer', 'lab/*']);
+  await logInAs('user:bob@example.com');
   await page.getByText('This page is available only to organisation owners').waitFor();
   expect(await tabs().allTextContents()).toEqual(['Usage', 'Quotas']);
   await tab('Usage');
@@ -274,9 +274,9 @@ test("a tenant's viewer sees its usage, and no other's, nor any price", async ()
   expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(360);
 });
 
-test('the role billing deletes an organisation, whose invoices stay, and then its card', async () => {
-  world.run(['grant', 'create', 'user:cy@example.com', 'billing', 'cluster']);
-  await become('user:cy@example.com');
+test('the billing role deletes an organisation and its rate card, and the invoices remain', async () => {
+  cluster.run(['grant', 'create', 'user:cy@example.com', 'billing', 'cluster']);
+  await logInAs('user:cy@example.com');
   await tab('Organisations');
   await link('acme').click();
   await button('Delete…').click();

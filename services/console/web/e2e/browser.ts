@@ -1,16 +1,16 @@
-// A browser that remembers what goes wrong on its pages.
+// Launches Chromium, and opens pages that record their errors.
 
 import { accessSync, constants, existsSync, mkdirSync, readFileSync } from 'node:fs';
 import { delimiter, join } from 'node:path';
 import axe from 'axe-core';
 import { type Browser, type BrowserContext, chromium, type Page } from 'playwright-core';
 
-const NAMES = ['chromium', 'chromium-browser', 'google-chrome', 'google-chrome-stable'];
-const PICTURES = join(import.meta.dirname, 'pictures');
-/** Pages to test in the place of those that the program has. */
-const PAGES = process.env.MERIDIAN_PAGES;
-// It asks its makers for nothing.
-const QUIET = [
+const CHROMIUM_NAMES = ['chromium', 'chromium-browser', 'google-chrome', 'google-chrome-stable'];
+const SCREENSHOT_DIR = join(import.meta.dirname, 'pictures');
+/** A directory of built pages to test instead of those embedded in the binary. */
+const PAGES_DIR = process.env.MERIDIAN_PAGES;
+// Disable Chromium's background requests.
+const CHROMIUM_FLAGS = [
   '--disable-background-networking',
   '--disable-component-update',
   '--disable-sync',
@@ -19,13 +19,13 @@ const QUIET = [
 ];
 
 export function launch(): Promise<Browser> {
-  return chromium.launch({ executablePath: process.env.CHROMIUM ?? installed(), args: QUIET });
+  return chromium.launch({ executablePath: process.env.CHROMIUM ?? findChromium(), args: CHROMIUM_FLAGS });
 }
 
-function installed(): string {
+function findChromium(): string {
   const found = (process.env.PATH ?? '')
     .split(delimiter)
-    .flatMap((folder) => NAMES.map((name) => join(folder, name)))
+    .flatMap((directory) => CHROMIUM_NAMES.map((name) => join(directory, name)))
     .find((path) => {
       try {
         accessSync(path, constants.X_OK);
@@ -39,34 +39,33 @@ function installed(): string {
   return found;
 }
 
-export interface Watched {
+export interface WatchedPage {
   page: Page;
-  /** Errors on the console, breaches of the Content-Security-Policy among them. */
+  /** Errors logged to the browser console, including Content-Security-Policy violations. */
   errors: string[];
 }
 
-/** What a page is opened with. */
-export interface View {
+export interface PageOptions {
   width?: number;
   scheme?: 'light' | 'dark';
-  /** Where the page's clock starts, in milliseconds since 1970. Default: the machine's time. */
+  /** The initial time of the page's clock, in Unix milliseconds. Defaults to the machine's time. */
   time?: number;
 }
 
 export async function open(
   browser: Browser,
   address: string,
-  { width = 1280, scheme = 'light', time }: View = {},
-): Promise<Watched> {
+  { width = 1280, scheme = 'light', time }: PageOptions = {},
+): Promise<WatchedPage> {
   const context = await browser.newContext({
     viewport: { width, height: 900 },
     colorScheme: scheme,
-    // The CA of a test's world is its own.
+    // A test cluster uses its own CA.
     ignoreHTTPSErrors: true,
   });
   if (time !== undefined) await context.clock.install({ time });
-  if (PAGES !== undefined) await replacePages(context, PAGES);
-  // However slow the machine is.
+  if (PAGES_DIR !== undefined) await replacePages(context, PAGES_DIR);
+  // The timeout is generous, for slow machines.
   context.setDefaultTimeout(90_000);
   const page = await context.newPage();
   const errors: string[] = [];
@@ -78,22 +77,22 @@ export async function open(
   return { page, errors };
 }
 
-/** Gives the built pages in a folder, with the headers of the node's own. */
-async function replacePages(context: BrowserContext, folder: string): Promise<void> {
+/** Serves the built pages from a directory, with the node's Content-Security-Policy header. */
+async function replacePages(context: BrowserContext, directory: string): Promise<void> {
   await context.route('**/*', async (route) => {
-    const file = join(folder, new URL(route.request().url()).pathname);
+    const file = join(directory, new URL(route.request().url()).pathname);
     if (route.request().isNavigationRequest()) {
       const response = await route.fetch();
       const policy = response.headers()['content-security-policy'] ?? '';
       const headers = { 'content-type': 'text/html', 'content-security-policy': policy };
-      await route.fulfill({ body: readFileSync(join(folder, 'index.html')), headers });
+      await route.fulfill({ body: readFileSync(join(directory, 'index.html')), headers });
     } else if (existsSync(file)) await route.fulfill({ path: file });
     else await route.continue();
   });
 }
 
-/** What axe finds that keeps people out, a line each. */
-export async function barriers(page: Page): Promise<string[]> {
+/** Returns the serious and critical accessibility violations that axe finds, one line each. */
+export async function a11yViolations(page: Page): Promise<string[]> {
   await page.evaluate(axe.source);
   const { violations } = await page.evaluate(async () => {
     const tool = (window as unknown as { axe: typeof axe }).axe;
@@ -104,8 +103,8 @@ export async function barriers(page: Page): Promise<string[]> {
     .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`));
 }
 
-/** Keeps a picture of the page, to be looked at. */
-export async function picture(page: Page, name: string): Promise<void> {
-  mkdirSync(PICTURES, { recursive: true });
-  await page.screenshot({ path: join(PICTURES, `${name}.png`), fullPage: true });
+/** Saves a screenshot of the page for manual review. */
+export async function screenshot(page: Page, name: string): Promise<void> {
+  mkdirSync(SCREENSHOT_DIR, { recursive: true });
+  await page.screenshot({ path: join(SCREENSHOT_DIR, `${name}.png`), fullPage: true });
 }

@@ -1,25 +1,25 @@
-// Consumer groups and work queues in a browser, against a live world: created, told how far behind they are, sent elsewhere, deleted.
+// Browser tests of consumer groups and work queues: creation, lag, resets and deletion.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { barriers, launch, open, picture } from './browser';
-import { LiveWorld } from './live-world';
+import { a11yViolations, launch, open, screenshot } from './browser';
+import { TestCluster } from './test-cluster';
 import { publish } from './publish';
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([launch(), LiveWorld.start({ regions: ['us'] })]);
+  [browser, cluster] = await Promise.all([launch(), TestCluster.start({ regions: ['us'] })]);
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
-test('a group is created, told how far behind it is, sent elsewhere after it was said what that does, and deleted', async () => {
-  const { page, errors } = await open(browser, `${world.console}/streams?do=create`);
+test('creates a group, shows its lag, previews and applies a reset, and deletes it', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/streams?do=create`);
   await page.getByLabel('Name', { exact: true }).fill('orders');
   await page.getByRole('button', { name: 'Create', exact: true }).click();
   await page.getByRole('heading', { name: 'orders', level: 1 }).waitFor();
@@ -39,15 +39,15 @@ test('a group is created, told how far behind it is, sent elsewhere after it was
     .getByRole('region', { name: 'Consumer groups' })
     .getByText(/^2 events, /)
     .waitFor();
-  await picture(page, 'groups');
-  expect(await barriers(page)).toEqual([]);
+  await screenshot(page, 'groups');
+  expect(await a11yViolations(page)).toEqual([]);
 
   await page.getByRole('button', { name: 'Reset…' }).click();
   await page.getByLabel('From', { exact: true }).selectOption('end');
   await page.getByText('meridian group reset orders billing --to end --dry-run --endpoint').waitFor();
   await page.getByRole('button', { name: 'Preview reset' }).click();
   await page.getByText('2 events that billing has not processed will be skipped.').waitFor();
-  expect(await barriers(page)).toEqual([]);
+  expect(await a11yViolations(page)).toEqual([]);
   await page.getByRole('button', { name: 'Reset', exact: true }).click();
   await page.getByRole('button', { name: 'Done', exact: true }).click();
   await page
@@ -62,8 +62,8 @@ test('a group is created, told how far behind it is, sent elsewhere after it was
   expect(errors).toEqual([]);
 });
 
-test('a queue is created with settings of its own, changed, and deleted', async () => {
-  const { page, errors } = await open(browser, `${world.console}/streams?do=create`);
+test('creates a queue with custom settings, updates it and deletes it', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/streams?do=create`);
   await page.getByLabel('Name', { exact: true }).fill('parcels');
   await page.getByLabel('Partitions', { exact: true }).fill('1');
   await page.getByRole('button', { name: 'Create', exact: true }).click();
@@ -77,14 +77,14 @@ test('a queue is created with settings of its own, changed, and deleted', async 
   await page
     .getByText('meridian queue create parcels labels --from start --max-tries 3 --endpoint http://')
     .waitFor();
-  expect(await barriers(page)).toEqual([]);
+  expect(await a11yViolations(page)).toEqual([]);
   await page.getByRole('button', { name: 'Create', exact: true }).click();
   await page.getByRole('heading', { name: 'labels', level: 2 }).waitFor();
   await page.getByText('up to 3, first retry after 1.0 s').waitFor();
   await page.getByText('parcels.labels.dead').waitFor();
   await page.getByText('work queue', { exact: true }).waitFor();
-  await picture(page, 'queue');
-  expect(await barriers(page)).toEqual([]);
+  await screenshot(page, 'queue');
+  expect(await a11yViolations(page)).toEqual([]);
 
   await page.getByLabel('Event', { exact: true }).fill('0/us/0');
   await page.getByText('Waiting for a worker.').waitFor();

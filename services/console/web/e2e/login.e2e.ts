@@ -1,46 +1,46 @@
-// Logging in, in a browser, where a world wants to know who calls.
+// Browser tests of logging in and out, against a cluster that requires authentication.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { barriers, launch, open, picture } from './browser';
-import { LiveWorld } from './live-world';
+import { a11yViolations, launch, open, screenshot } from './browser';
+import { TestCluster } from './test-cluster';
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([launch(), LiveWorld.start({ secure: true })]);
+  [browser, cluster] = await Promise.all([launch(), TestCluster.start({ secure: true })]);
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
-test('a key that does not count is refused, the owner gets in, and out again', async () => {
-  const { page, errors } = await open(browser, `${world.console}/regions/us`);
+test('rejects an invalid key, and logs the owner in and out', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/regions/us`);
   await page.getByLabel('API key').fill('mk_0000000000000000_00000000000000000000000000000000');
   await page.getByRole('button', { name: 'Log in' }).click();
   await page.locator('.wrong').waitFor();
-  await picture(page, 'refused');
-  expect(await barriers(page)).toEqual([]);
-  // The browser itself notes the 401.
+  await screenshot(page, 'refused');
+  expect(await a11yViolations(page)).toEqual([]);
+  // The browser logs the 401 response as an error.
   expect(errors.filter((error) => !error.includes('401'))).toEqual([]);
   errors.length = 0;
 
-  await page.getByLabel('API key').fill(world.ownersKey());
+  await page.getByLabel('API key').fill(cluster.ownerKey());
   await page.getByRole('button', { name: 'Log in' }).click();
   await page.getByRole('heading', { name: 'Region us', level: 1 }).waitFor();
   expect(await page.evaluate(() => document.cookie)).toBe('');
 
-  // The session ends in the middle of something.
+  // End the session while a dialog is open.
   await page.getByRole('button', { name: 'Replication factor…' }).click();
   await page.getByLabel('Replicas per shard').fill('3');
   await page.context().clearCookies();
   await page
     .getByRole('dialog', { name: 'Your session has ended' })
     .getByLabel('API key')
-    .fill(world.ownersKey());
+    .fill(cluster.ownerKey());
   await page.getByRole('button', { name: 'Log in' }).click();
   await page.getByText('Your session has ended').waitFor({ state: 'detached' });
   expect(await page.getByLabel('Replicas per shard').inputValue()).toBe('3');

@@ -1,24 +1,24 @@
-// What an operator does with the nodes of a region, in a browser: one is replaced, another gets a replica, is drained and removed, and a
-// region that lost most of its disks goes on. Each time the page says before what then happens.
+// Browser tests of node operations: replacing, draining and removing a node, moving a replica, and restoring a region that lost most of its
+// disks. Each dialog must describe the effect beforehand.
 
 import type { Browser, Page } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { launch, open, picture } from './browser';
-import { LiveWorld } from './live-world';
+import { launch, open, screenshot } from './browser';
+import { TestCluster } from './test-cluster';
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([launch(), LiveWorld.start({ regions: ['us', 'eu'], nodes: 3 })]);
+  [browser, cluster] = await Promise.all([launch(), TestCluster.start({ regions: ['us', 'eu'], nodes: 3 })]);
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
-/** Presses the button that does it, and waits until it is done. */
+/** Confirms the open dialog with the button `verb`, and waits until the dialog closes. */
 async function confirm(page: Page, verb: string, typed?: string): Promise<void> {
   const dialog = page.getByRole('dialog');
   const button = dialog.getByRole('button', { name: verb });
@@ -33,21 +33,21 @@ async function confirm(page: Page, verb: string, typed?: string): Promise<void> 
 }
 
 test('a dead node is replaced, a replica moves, a node is drained and removed', async () => {
-  const { page, errors } = await open(browser, `${world.console}/regions/us`);
+  const { page, errors } = await open(browser, `${cluster.console}/regions/us`);
   const dialog = page.getByRole('dialog');
-  const { id, disk, peer, client } = await world.prepareNode('us');
-  world.kill('us', 1);
+  const { id, disk, peer, client } = await cluster.prepareNode('us');
+  cluster.kill('us', 1);
   await page.getByRole('button', { name: 'Replace us-3' }).click();
   await dialog.getByLabel('Disk UUID').fill(disk);
   await dialog.getByLabel('Peer address').fill(peer);
   await dialog.getByLabel('Client address').fill(client);
   expect(await dialog.getByLabel('New node ID').inputValue()).toBe(String(id));
-  await picture(page, 'replace');
+  await screenshot(page, 'replace');
   await confirm(page, 'Replace permanently', 'us-3');
   await page.getByRole('button', { name: `Drain node ${id}` }).waitFor();
   await page.getByRole('link', { name: 'us-3' }).waitFor({ state: 'detached' });
 
-  // With fewer replicas than nodes there is somewhere to move to.
+  // A replica can move only if there are more nodes than replicas.
   await page.getByRole('button', { name: 'Replication factor…' }).click();
   await dialog.getByLabel('Replicas per shard').fill('1');
   await confirm(page, 'Save');
@@ -71,16 +71,16 @@ test('a dead node is replaced, a replica moves, a node is drained and removed', 
   expect(errors).toEqual([]);
 });
 
-test('a region that lost most of its disks goes on with what is left', async () => {
-  const { page, errors } = await open(browser, `${world.console}/regions/eu`);
-  world.kill('eu', 2);
+test('restores a region that lost most of its disks', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/regions/eu`);
+  cluster.kill('eu', 2);
   await page.getByRole('button', { name: 'Replace eu-3' }).waitFor();
   await page.getByRole('button', { name: 'Replace eu-2' }).waitFor();
   await page.getByRole('button', { name: 'Restore…' }).click();
   await page.getByText('The region resumes with eu-1.').waitFor();
-  await picture(page, 'restore');
+  await screenshot(page, 'restore');
   await confirm(page, 'Restore', 'eu');
-  // Its next incarnation.
+  // The restore starts the region's next incarnation.
   await page.locator('dt', { hasText: 'Incarnation' }).locator('xpath=..').getByText('2').waitFor();
   await page.getByRole('link', { name: 'eu-3' }).waitFor({ state: 'detached' });
   expect(errors).toEqual([]);

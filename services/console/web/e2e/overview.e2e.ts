@@ -1,20 +1,20 @@
-// The world in a browser, against a live one of three regions: each page at a glance, a region that dies, a node that is drained.
+// Browser tests against a three-region cluster: the layout of each page, a region failure, and draining a node.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { barriers, launch, open, picture } from './browser';
-import { LiveWorld } from './live-world';
+import { a11yViolations, launch, open, screenshot } from './browser';
+import { TestCluster } from './test-cluster';
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([launch(), LiveWorld.start({ nodes: 2 })]);
+  [browser, cluster] = await Promise.all([launch(), TestCluster.start({ nodes: 2 })]);
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
 const PAGES = [
@@ -28,17 +28,17 @@ const PAGES = [
 ] as const;
 
 for (const [name, path, title] of PAGES) {
-  test(`${name}: wide and narrow, light and dark, nobody is kept out`, async () => {
+  test(`${name}: is accessible and fits wide and narrow screens, in light and dark mode`, async () => {
     for (const [width, scheme] of [
       [1280, 'light'],
       [360, 'dark'],
     ] as const) {
-      const { page, errors } = await open(browser, world.console + path, { width, scheme });
+      const { page, errors } = await open(browser, cluster.console + path, { width, scheme });
       await page.getByRole('heading', { name: title, level: 1 }).waitFor();
       await page.getByText('Loading…').first().waitFor({ state: 'detached' });
-      await picture(page, `${name}-${width}-${scheme}`);
-      // It looks at every element, for seconds.
-      if (width === 1280) expect(await barriers(page)).toEqual([]);
+      await screenshot(page, `${name}-${width}-${scheme}`);
+      // The accessibility check takes seconds, so it runs at only one width.
+      if (width === 1280) expect(await a11yViolations(page)).toEqual([]);
       // Only tables scroll sideways.
       expect(
         await page.evaluate(() => document.documentElement.scrollWidth - window.innerWidth),
@@ -49,8 +49,8 @@ for (const [name, path, title] of PAGES) {
   });
 }
 
-test('a node is drained and taken back, by keyboard', async () => {
-  const { page, errors } = await open(browser, `${world.console}/regions/us`);
+test('drains and undrains a node, and opens the dialog by keyboard', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/regions/us`);
   await page
     .getByRole('button', { name: /^Drain us-/ })
     .first()
@@ -59,12 +59,12 @@ test('a node is drained and taken back, by keyboard', async () => {
   const dialog = page.getByRole('dialog');
   await dialog.getByText(/^meridian node drain \d+ /).waitFor();
   await dialog.getByText(/^This request will be rejected/).waitFor();
-  await picture(page, 'drain');
+  await screenshot(page, 'drain');
   await page.keyboard.press('Escape');
   await dialog.waitFor({ state: 'detached' });
   expect(new URL(page.url()).searchParams.has('do')).toBe(false);
 
-  // With one replica a shard the other node has room for all.
+  // With one replica per shard, the other node can take all shards.
   await page.getByRole('button', { name: 'Replication factor…' }).click();
   await dialog.getByLabel('Replicas per shard').fill('1');
   await dialog.getByRole('button', { name: 'Save', exact: true }).click();
@@ -83,19 +83,19 @@ test('a node is drained and taken back, by keyboard', async () => {
   expect(errors).toEqual([]);
 });
 
-test('a region that dies is seen in its card and among the copies', async () => {
-  const { page, errors } = await open(browser, `${world.console}/`);
+test('shows a failed region as unreachable in its card and its links', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/`);
   const card = page.getByRole('region', { name: 'Region ap' });
   await card.getByText('0 events', { exact: true }).waitFor();
-  world.kill('ap');
-  const at = Date.now();
+  cluster.kill('ap');
+  const killedAtMs = Date.now();
   await card.getByText('Unreachable', { exact: true }).waitFor();
   await page.getByRole('link', { name: /^us to ap: not reporting/ }).waitFor();
   await card.getByText('unknown').first().waitFor();
-  console.info(`a region that died was seen after ${Date.now() - at} ms`);
-  await picture(page, 'world-without-ap');
+  console.info(`a region that died was seen after ${Date.now() - killedAtMs} ms`);
+  await screenshot(page, 'world-without-ap');
   await page.getByRole('link', { name: /^us to ap/ }).click();
   await page.getByRole('dialog', { name: 'Replication from us to ap' }).locator('canvas').first().waitFor();
-  await picture(page, 'link');
+  await screenshot(page, 'link');
   expect(errors).toEqual([]);
 });

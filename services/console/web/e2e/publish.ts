@@ -1,8 +1,8 @@
-// Events from the page of a stream.
+// A helper that publishes events from a stream's page.
 
 import type { Page } from 'playwright-core';
 
-/** By way of its dialog. */
+/** Publishes one event through the Publish dialog. */
 export async function publish(page: Page, key: string, value: string): Promise<void> {
   await page.getByRole('button', { name: 'Publish…' }).click();
   const dialog = page.getByRole('dialog');

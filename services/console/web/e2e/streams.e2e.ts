@@ -1,25 +1,25 @@
-// Streams in a browser, against a live world: created, published to, read, proved, trimmed, deleted.
+// Browser test of a stream's life cycle: create, publish, read, verify, trim and delete.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { barriers, launch, open, picture } from './browser';
-import { LiveWorld } from './live-world';
+import { a11yViolations, launch, open, screenshot } from './browser';
+import { TestCluster } from './test-cluster';
 import { publish } from './publish';
 
 let browser: Browser;
-let world: LiveWorld;
+let cluster: TestCluster;
 
 beforeAll(async () => {
-  [browser, world] = await Promise.all([launch(), LiveWorld.start()]);
+  [browser, cluster] = await Promise.all([launch(), TestCluster.start()]);
 });
 
 afterAll(async () => {
   await browser?.close();
-  await world?.end();
+  await cluster?.stop();
 });
 
-test('a stream is created, and what is published to it comes as it was written, in all regions, until it is deleted', async () => {
-  const { page, errors } = await open(browser, `${world.console}/streams`);
+test('creates, publishes to, reads, verifies, trims and deletes a stream', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/streams`);
   await page.getByRole('button', { name: 'Create stream…' }).click();
   await page.getByLabel('Name', { exact: true }).fill('orders');
   await page.getByText('meridian stream create orders --partitions 4 --endpoint http://').waitFor();
@@ -43,26 +43,26 @@ test('a stream is created, and what is published to it comes as it was written, 
   await page.getByText('while it was paused').waitFor({ state: 'detached' });
   await page.getByRole('button', { name: /^Open event/ }).click();
   await page.getByRole('dialog').getByText('12345678901234567890', { exact: true }).waitFor();
-  await picture(page, 'event');
+  await screenshot(page, 'event');
   await page.keyboard.press('Escape');
 
   await page.getByLabel('Text', { exact: true }).fill('');
   await page.getByText(text).waitFor();
-  // The box follows the address, a moment after the click.
+  // The checkbox reflects the URL, so it changes shortly after the click.
   await page.getByLabel('Latest by key').click();
   await page.getByText('meridian consume orders --from start --latest-by-key --with-metadata').waitFor();
   await page.getByText(/^2 events read/).waitFor();
   await page.getByText('while it was paused').waitFor();
   expect(await page.getByText(text).count()).toBe(0);
-  await picture(page, 'latest');
+  await screenshot(page, 'latest');
 
   await page.getByRole('link', { name: 'Verification' }).click();
   await page.getByRole('button', { name: 'Verify', exact: true }).click();
   await page.getByText(/3 events in \d lanes?, byte-identical in 3 regions/).waitFor();
-  await picture(page, 'proof');
-  expect(await barriers(page)).toEqual([]);
+  await screenshot(page, 'proof');
+  expect(await a11yViolations(page)).toEqual([]);
 
-  // The proof has shown that each region holds the three. What is published from here on stays.
+  // Verification showed that every region has the three events. Events published from here on survive the trim.
   const dialog = page.getByRole('dialog');
   const time = new Date().toISOString();
   await publish(page, 'ada', 'after the time');
@@ -78,8 +78,8 @@ test('a stream is created, and what is published to it comes as it was written, 
   await dialog
     .getByText(/^This permanently deletes 3 events in \w+, 3 events in \w+ and 3 events in \w+\.$/)
     .waitFor();
-  await picture(page, 'trim');
-  expect(await barriers(page)).toEqual([]);
+  await screenshot(page, 'trim');
+  expect(await a11yViolations(page)).toEqual([]);
   expect(await dialog.getByRole('button', { name: 'Trim permanently' }).isDisabled()).toBe(true);
   await dialog.getByLabel(/This cannot be undone/).fill('orders');
   await dialog.getByRole('button', { name: 'Trim permanently' }).click();
@@ -88,7 +88,7 @@ test('a stream is created, and what is published to it comes as it was written, 
     .getByRole('button', { name: 'Done', exact: true })
     .click();
   await dialog.waitFor({ state: 'detached' });
-  // The three go, at the node's next look, and the two stay.
+  // The node's next retention check deletes the first three events and leaves the last two.
   await page.getByRole('link', { name: 'Events', exact: true }).click();
   await page.getByLabel('From', { exact: true }).selectOption('start');
   await page.getByText('and one more').waitFor();
@@ -105,17 +105,17 @@ test('a stream is created, and what is published to it comes as it was written, 
   await dialog.getByRole('checkbox', { name: 'eu', exact: true }).check();
   await dialog.getByLabel('Retention time in eu').fill('forever');
   await dialog.getByLabel('Retention size in eu').fill('1B');
-  const own = '--region-retention eu=forever --region-retention-bytes eu=1B';
-  await dialog.getByText(`meridian stream update orders ${own} --endpoint`).waitFor();
+  const regionFlags = '--region-retention eu=forever --region-retention-bytes eu=1B';
+  await dialog.getByText(`meridian stream update orders ${regionFlags} --endpoint`).waitFor();
   await dialog.getByText(/permanently deletes .*\d events? in eu/).waitFor();
   await dialog.getByLabel('Retention time', { exact: true }).fill('7d');
   await dialog.getByLabel('Retention size', { exact: true }).fill('1B');
   await dialog
-    .getByText(`meridian stream update orders --retention 7d --retention-bytes 1B ${own} --endpoint`)
+    .getByText(`meridian stream update orders --retention 7d --retention-bytes 1B ${regionFlags} --endpoint`)
     .waitFor();
   await dialog.getByText(/permanently deletes .*\d events? in us/).waitFor();
-  await picture(page, 'retention');
-  expect(await barriers(page)).toEqual([]);
+  await screenshot(page, 'retention');
+  expect(await a11yViolations(page)).toEqual([]);
   await dialog.getByLabel(/This cannot be undone/).fill('orders');
   await dialog.getByRole('button', { name: 'Save', exact: true }).click();
   await dialog.waitFor({ state: 'detached' });

@@ -1,4 +1,4 @@
-// A world of its own for a test: `meridian dev`, from the program that MERIDIAN_BIN names, on free ports and a folder that goes with it.
+// A temporary cluster for a test. Runs `meridian dev` from MERIDIAN_BIN on free ports, in a directory that is deleted afterwards.
 
 import { type ChildProcess, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
@@ -8,8 +8,8 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 
-const READY_WITHIN = 200_000;
-/** For a machine on which not every free port may be taken. */
+const READY_TIMEOUT_MS = 200_000;
+/** The cluster's first port, for machines on which only some ports may be used. */
 const BASE_PORT = process.env.MERIDIAN_BASE_PORT;
 
 interface NodeEntry {
@@ -19,14 +19,14 @@ interface NodeEntry {
 }
 
 /** A node that was started and waits to be admitted. */
-export interface Newcomer {
+export interface PendingNode {
   id: number;
   disk: string;
   peer: string;
   client: string;
 }
 
-export interface WorldOptions {
+export interface ClusterOptions {
   regions?: readonly string[];
   /** Nodes in each region. */
   nodes?: number;
@@ -35,13 +35,13 @@ export interface WorldOptions {
   env?: NodeJS.ProcessEnv;
 }
 
-export class LiveWorld {
-  readonly #newcomers: ChildProcess[] = [];
+export class TestCluster {
+  readonly #pendingNodes: ChildProcess[] = [];
 
   private constructor(
     private readonly dev: ChildProcess,
-    private readonly folder: string,
-    /** Where the console is. */
+    private readonly directory: string,
+    /** The console's base URL. */
     readonly console: string,
     private readonly regions: ReadonlyMap<string, readonly NodeEntry[]>,
     private readonly env: NodeJS.ProcessEnv,
@@ -52,17 +52,17 @@ export class LiveWorld {
     nodes = 1,
     secure = false,
     env = process.env,
-  }: WorldOptions = {}): Promise<LiveWorld> {
+  }: ClusterOptions = {}): Promise<TestCluster> {
     const binary = process.env.MERIDIAN_BIN;
     if (binary === undefined)
       throw new Error(
         'MERIDIAN_BIN names no program: make build, then MERIDIAN_BIN=…/bin/meridian npm run e2e',
       );
-    const folder = mkdtempSync(join(tmpdir(), 'meridian-e2e-'));
+    const directory = mkdtempSync(join(tmpdir(), 'meridian-e2e-'));
     const args = [
       'dev',
       '--data',
-      folder,
+      directory,
       '--regions',
       names.join(','),
       '--nodes',
@@ -77,48 +77,48 @@ export class LiveWorld {
     });
     const log: string[] = [];
     createInterface({ input: dev.stderr }).on('line', (line) => log.push(line));
-    const told = new Map<string, string>();
+    const fields = new Map<string, string>();
     const ready = new Promise<void>((resolve, reject) => {
       const timer = setTimeout(
-        () => reject(new Error(`the world is not ready:\n${log.join('\n')}`)),
-        READY_WITHIN,
+        () => reject(new Error(`the cluster is not ready:\n${log.join('\n')}`)),
+        READY_TIMEOUT_MS,
       );
-      dev.once('exit', () => reject(new Error(`the world ended:\n${log.join('\n')}`)));
+      dev.once('exit', () => reject(new Error(`the cluster ended:\n${log.join('\n')}`)));
       createInterface({ input: dev.stdout }).on('line', (line) => {
         const [name = '', value = ''] = line.split(/: (.*)/);
-        told.set(name, value);
-        // It comes last.
+        fields.set(name, value);
+        // `cluster` is the last line of the start-up output.
         if (name !== 'cluster') return;
         clearTimeout(timer);
         resolve();
       });
     });
     await ready;
-    const cluster = JSON.parse(readFileSync(told.get('cluster') ?? '', 'utf8')) as {
+    const cluster = JSON.parse(readFileSync(fields.get('cluster') ?? '', 'utf8')) as {
       regions: { name: string; nodes: NodeEntry[] }[];
     };
     const regions = new Map(cluster.regions.map((region) => [region.name, region.nodes]));
-    return new LiveWorld(dev, folder, told.get('console') ?? '', regions, env);
+    return new TestCluster(dev, directory, fields.get('console') ?? '', regions, env);
   }
 
-  /** The API key of a secure world's owner. */
-  ownersKey(): string {
-    const file = readdirSync(this.folder, { recursive: true, encoding: 'utf8' }).find((name) =>
+  /** Returns the owner's API key. Only a secure cluster has one. */
+  ownerKey(): string {
+    const file = readdirSync(this.directory, { recursive: true, encoding: 'utf8' }).find((name) =>
       name.endsWith('owner.key'),
     );
-    if (file === undefined) throw new Error('the world has no owner.key');
-    return readFileSync(join(this.folder, file), 'utf8').trim();
+    if (file === undefined) throw new Error('the cluster has no owner.key');
+    return readFileSync(join(this.directory, file), 'utf8').trim();
   }
 
-  /** Runs a command as the world's owner, and gives what it prints. */
-  run(words: readonly string[], input = ''): string {
-    const env = { ...this.env, MERIDIAN_CLUSTER: join(this.folder, 'cluster.json') };
-    const done = spawnSync(process.env.MERIDIAN_BIN ?? '', words, { env, input, encoding: 'utf8' });
-    if (done.status !== 0) throw new Error(`meridian ${words.join(' ')}: ${done.stderr}`);
-    return done.stdout;
+  /** Runs a CLI command as the cluster's owner, and returns its standard output. */
+  run(args: readonly string[], input = ''): string {
+    const env = { ...this.env, MERIDIAN_CLUSTER: join(this.directory, 'cluster.json') };
+    const result = spawnSync(process.env.MERIDIAN_BIN ?? '', args, { env, input, encoding: 'utf8' });
+    if (result.status !== 0) throw new Error(`meridian ${args.join(' ')}: ${result.stderr}`);
+    return result.stdout;
   }
 
-  /** Ends the processes of a region's nodes as a power cut would: all, or so many of the last ones. */
+  /** Kills the last `count` nodes of a region with SIGKILL, or all of them by default. */
   kill(region: string, count = Number.POSITIVE_INFINITY): void {
     for (const { dir } of (this.regions.get(region) ?? []).slice(-count)) {
       const pid = this.processes().find((pid) => commandOf(pid).some((word) => word.startsWith(`${dir}/`)));
@@ -127,39 +127,39 @@ export class LiveWorld {
     }
   }
 
-  /** Sets up and starts another node on ports of its own. The cluster does not know it yet. */
-  async prepareNode(region: string): Promise<Newcomer> {
+  /** Formats and starts another node on free ports, without adding it to the cluster. */
+  async prepareNode(region: string): Promise<PendingNode> {
     const binary = process.env.MERIDIAN_BIN ?? '';
     const all = [...this.regions.values()].flat();
     const [founder] = this.regions.get(region) ?? [];
-    const id = Math.max(...all.map((node) => node.id)) + this.#newcomers.length + 1;
+    const id = Math.max(...all.map((node) => node.id)) + this.#pendingNodes.length + 1;
     const [client, peer, admin] = (await freePorts(3)).map((port) => `127.0.0.1:${port}`);
-    const folder = join(this.folder, `new-${id}`);
-    mkdirSync(folder);
+    const directory = join(this.directory, `new-${id}`);
+    mkdirSync(directory);
     const toml = readFileSync(join(founder?.dir ?? '', 'node.toml'), 'utf8')
       .replace(
         /^id = .*$/m,
         `id = ${id}\nadvertise_peer = "http://${peer}"\nadvertise_client = "http://${client}"`,
       )
       .replace(/\[listen\][^[]*/, `[listen]\nclient = "${client}"\npeer = "${peer}"\nadmin = "${admin}"\n\n`);
-    writeFileSync(join(folder, 'node.toml'), toml);
-    const options = { cwd: folder, encoding: 'utf8' } as const;
-    const made = spawnSync(binary, ['format', '--config', 'node.toml'], options);
-    const disk = /disk ([0-9a-f-]{36})/.exec(made.stdout + made.stderr)?.[1];
-    if (disk === undefined) throw new Error(`format says no disk: ${made.stdout}${made.stderr}`);
-    this.#newcomers.push(spawn(binary, ['serve', '--config', 'node.toml'], { cwd: folder, stdio: 'ignore' }));
+    writeFileSync(join(directory, 'node.toml'), toml);
+    const options = { cwd: directory, encoding: 'utf8' } as const;
+    const formatted = spawnSync(binary, ['format', '--config', 'node.toml'], options);
+    const disk = /disk ([0-9a-f-]{36})/.exec(formatted.stdout + formatted.stderr)?.[1];
+    if (disk === undefined) throw new Error(`format says no disk: ${formatted.stdout}${formatted.stderr}`);
+    this.#pendingNodes.push(spawn(binary, ['serve', '--config', 'node.toml'], { cwd: directory, stdio: 'ignore' }));
     return { id, disk, peer: `http://${peer}`, client: `http://${client}` };
   }
 
-  async end(): Promise<void> {
-    for (const node of this.#newcomers) node.kill('SIGKILL');
+  async stop(): Promise<void> {
+    for (const node of this.#pendingNodes) node.kill('SIGKILL');
     const ended = this.dev.exitCode === null ? once(this.dev, 'exit') : undefined;
     this.dev.stdin?.end();
     await ended;
-    rmSync(this.folder, { recursive: true, force: true });
+    rmSync(this.directory, { recursive: true, force: true });
   }
 
-  /** Those that this world has started, and no others. */
+  /** Returns the ids of the processes that this cluster has started. */
   private processes(): number[] {
     const { pid } = this.dev;
     return readdirSync(`/proc/${pid}/task`).flatMap((task) =>

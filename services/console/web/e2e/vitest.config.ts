@@ -1,6 +1,6 @@
 import { defineConfig } from 'vitest/config';
 
-// Tests in a browser, against worlds that they start: one after the other, for each takes all that a small machine has.
+// The browser tests run one file at a time, because each starts a cluster that fully loads a small machine.
 export default defineConfig({
   test: {
     include: ['e2e/**/*.e2e.ts'],

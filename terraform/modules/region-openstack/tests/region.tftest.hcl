@@ -1,4 +1,4 @@
-# What the module makes, by the real provider's schema, without a cloud.
+# Tests the module's resources against the real provider's schema, without a cloud.
 mock_provider "openstack" {
   mock_resource "openstack_lb_loadbalancer_v2" {
     defaults = { vip_address = "10.0.0.200" }

@@ -19,7 +19,7 @@ variable "tls_ca" {
   default     = null
 }
 
-# Within the check, every plan would have it to read, and none would be empty.
+# Declared outside the check block. Inside it, every plan would include a read, and no plan would be empty.
 data "meridian_readiness" "nodes" {
   urls   = { for name, node in var.nodes : name => node.ready }
   tls_ca = var.tls_ca

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Returns once the node at $READY serves, and once the node $REPLACES, if there is one, is gone: it is removed when others have its replicas.
+# Waits until the node at $READY is ready and the node $REPLACES, if set, is removed, which happens once its replicas have moved.
 set -euo pipefail
 
 is_ready() { curl --silent --show-error --fail --max-time 10 ${TLS_CA:+--cacert "$TLS_CA"} "$READY"; }
@@ -9,7 +9,7 @@ is_gone() {
 }
 await() {
     until said=$("$1" 2>&1); do
-        # So ends curl where it does not trust a certificate, and waiting would not change that.
+        # curl exits with 60 if it does not trust the certificate. Retrying would not help.
         if (($? == 60)); then
             printf 'the certificate at %s is signed by an untrusted CA; set tls_ca to the path of the CA certificate\n%s\n' "$READY" "$said" >&2
             exit 1

@@ -1,4 +1,4 @@
-# What the module makes of its map, without a cluster.
+# Tests the resources that the module derives from its map, without a cluster.
 mock_provider "meridian" {
   mock_resource "meridian_service_account" {
     defaults = { principal = "service:mocked" }

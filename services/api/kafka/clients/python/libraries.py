@@ -1,4 +1,4 @@
-"""kafka-python and librdkafka (confluent-kafka) behind one face, so that each test runs with both."""
+"""A common interface to kafka-python and librdkafka (confluent-kafka), so that each test runs with both."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kafka.coordinator.assignors.cooperative_sticky import CooperativeStickyAssi
 from kafka.coordinator.assignors.range import RangePartitionAssignor
 
 # How long a member waits for events, in seconds.
-PAUSE = 0.1
+POLL_TIMEOUT_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
@@ -25,28 +25,28 @@ class Event:
     key: bytes | None = None
     time: int = 1_700_000_000_000
     headers: tuple[tuple[str, str | bytes | None], ...] = ()
-    # Where it came from.
+    # The event's position. Set only for consumed events.
     topic: str | None = None
     partition: int | None = None
     offset: int | None = None
 
 
 class Member(Protocol):
-    """A reader. It commits where it is told to, and nothing by itself."""
+    """A consumer group member with automatic commits disabled."""
 
     def poll(self) -> list[Event]: ...
     def partitions(self) -> set[tuple[str, int]]: ...
     def commit(self) -> None: ...
-    def since(self, topic: str, partition: int, time: int) -> int: ...
+    def offset_for_time(self, topic: str, partition: int, time: int) -> int: ...
     def close(self) -> None: ...
 
 
 class Library(Protocol):
-    # The ways in which members of a group can share the work.
+    # The rebalance protocols that the library supports.
     protocols: tuple[str, ...]
 
     def create(self, topic: str, partitions: int, region: str = "us") -> None: ...
-    def topics(self, region: str, patience: int = 30) -> set[str]: ...
+    def topics(self, region: str, timeout: int = 30) -> set[str]: ...
     def publish(self, region: str, topic: str, events: Iterable[Event], compression: str = "none") -> None: ...
     def member(self, region: str, group: str, topics: list[str], protocol: str = "eager") -> Member: ...
 
@@ -74,9 +74,9 @@ class KafkaPython:
         admin.create_topics({topic: {"num_partitions": partitions}})
         admin.close()
 
-    def topics(self, region: str, patience: int = 30) -> set[str]:
+    def topics(self, region: str, timeout: int = 30) -> set[str]:
         consumer = kafka.KafkaConsumer(
-            bootstrap_servers=nodes(region), bootstrap_timeout_ms=1000 * patience, **self.settings
+            bootstrap_servers=nodes(region), bootstrap_timeout_ms=1000 * timeout, **self.settings
         )
         topics: set[str] = consumer.topics()
         consumer.close()
@@ -91,8 +91,8 @@ class KafkaPython:
             producer.send(topic, event.value, event.key, list(event.headers), timestamp_ms=event.time)
             for event in events
         ]
-        for one in sent:
-            one.get(timeout=30)
+        for future in sent:
+            future.get(timeout=30)
         producer.close()
 
     def member(self, region: str, group: str, topics: list[str], protocol: str = "eager") -> Member:
@@ -107,7 +107,7 @@ class KafkaPython:
             partition_assignment_strategy=[assignor],
             **self.settings,
         )
-        # A leader that shares out before it has heard of a topic gives nobody anything.
+        # Fetch the metadata first. A group leader that does not know a topic yet assigns none of its partitions.
         for topic in topics:
             consumer.partitions_for_topic(topic)
         return KafkaPythonMember(consumer)
@@ -116,30 +116,30 @@ class KafkaPython:
 class KafkaPythonMember:
     def __init__(self, consumer: Any) -> None:  # noqa: ANN401 (it has no types)
         self.consumer = consumer
-        self.has_news = False
+        self.has_uncommitted = False
 
     def poll(self) -> list[Event]:
-        came = self.consumer.poll(timeout_ms=int(1000 * PAUSE))
-        self.has_news |= bool(came)
+        batches = self.consumer.poll(timeout_ms=int(1000 * POLL_TIMEOUT_SECONDS))
+        self.has_uncommitted |= bool(batches)
         return [
-            Event(one.value, one.key, one.timestamp, tuple(one.headers), one.topic, one.partition, one.offset)
-            for batch in came.values()
-            for one in batch
+            Event(record.value, record.key, record.timestamp, tuple(record.headers), record.topic, record.partition, record.offset)
+            for batch in batches.values()
+            for record in batch
         ]
 
     def partitions(self) -> set[tuple[str, int]]:
-        return {(one.topic, one.partition) for one in self.consumer.assignment()}
+        return {(assigned.topic, assigned.partition) for assigned in self.consumer.assignment()}
 
     def commit(self) -> None:
-        if self.has_news:
-            # While the group shares anew it can not be done: the next time it is.
+        if self.has_uncommitted:
+            # A commit fails during a rebalance. The next call retries it.
             with suppress(kafka.errors.RebalanceInProgressError):
                 self.consumer.commit()
-                self.has_news = False
+                self.has_uncommitted = False
 
-    def since(self, topic: str, partition: int, time: int) -> int:
-        place = kafka.TopicPartition(topic, partition)
-        return int(self.consumer.offsets_for_times({place: time})[place].offset)
+    def offset_for_time(self, topic: str, partition: int, time: int) -> int:
+        position = kafka.TopicPartition(topic, partition)
+        return int(self.consumer.offsets_for_times({position: time})[position].offset)
 
     def close(self) -> None:
         self.consumer.close(autocommit=False)
@@ -159,17 +159,17 @@ class Librdkafka:
             if mechanism == "PLAIN":
                 self.settings |= {"sasl.username": "whoever", "sasl.password": key}
             else:
-                # A token that stays good.
+                # The token's expiry is far in the future.
                 self.settings["oauth_cb"] = lambda _: (key, 4_000_000_000.0)
 
     def create(self, topic: str, partitions: int, region: str = "us") -> None:
         admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": nodes(region), **self.settings})
-        for made in admin.create_topics([confluent_kafka.admin.NewTopic(topic, partitions)]).values():
-            made.result()
+        for future in admin.create_topics([confluent_kafka.admin.NewTopic(topic, partitions)]).values():
+            future.result()
 
-    def topics(self, region: str, patience: int = 30) -> set[str]:
+    def topics(self, region: str, timeout: int = 30) -> set[str]:
         admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": nodes(region), **self.settings})
-        return set(admin.list_topics(timeout=patience).topics)
+        return set(admin.list_topics(timeout=timeout).topics)
 
     def publish(self, region: str, topic: str, events: Iterable[Event], compression: str = "none") -> None:
         producer = confluent_kafka.Producer(
@@ -182,13 +182,13 @@ class Librdkafka:
         )
         failed: list[object] = []
 
-        def told(error: object, _: object) -> None:
+        def on_delivery(error: object, _: object) -> None:
             if error:
                 failed.append(error)
 
         for event in events:
-            more: dict[str, Any] = {"headers": list(event.headers), "timestamp": event.time}
-            producer.produce(topic, event.value, event.key, on_delivery=told, **more)
+            options: dict[str, Any] = {"headers": list(event.headers), "timestamp": event.time}
+            producer.produce(topic, event.value, event.key, on_delivery=on_delivery, **options)
         left = producer.flush(30)
         assert not failed and not left, f"{failed}, and {left} without an answer"
 
@@ -213,32 +213,32 @@ class Librdkafka:
 class LibrdkafkaMember:
     def __init__(self, consumer: confluent_kafka.Consumer) -> None:
         self.consumer = consumer
-        self.has_news = False
+        self.has_uncommitted = False
 
     def poll(self) -> list[Event]:
         events = []
-        messages: list[Any] = self.consumer.consume(500, PAUSE)
-        for one in messages:
-            if error := one.error():
+        messages: list[Any] = self.consumer.consume(500, POLL_TIMEOUT_SECONDS)
+        for record in messages:
+            if error := record.error():
                 raise confluent_kafka.KafkaException(error)
-            place = one.topic(), one.partition(), one.offset()
-            headers = tuple(one.headers() or [])
-            events.append(Event(one.value(), one.key(), one.timestamp()[1], headers, *place))
-        self.has_news |= bool(events)
+            position = record.topic(), record.partition(), record.offset()
+            headers = tuple(record.headers() or [])
+            events.append(Event(record.value(), record.key(), record.timestamp()[1], headers, *position))
+        self.has_uncommitted |= bool(events)
         return events
 
     def partitions(self) -> set[tuple[str, int]]:
-        return {(one.topic, one.partition) for one in self.consumer.assignment()}
+        return {(assigned.topic, assigned.partition) for assigned in self.consumer.assignment()}
 
     def commit(self) -> None:
-        # With nothing new that is an error.
-        if self.has_news:
+        # librdkafka reports an error if there are no new offsets to commit.
+        if self.has_uncommitted:
             self.consumer.commit(asynchronous=False)
-        self.has_news = False
+        self.has_uncommitted = False
 
-    def since(self, topic: str, partition: int, time: int) -> int:
-        place = confluent_kafka.TopicPartition(topic, partition, time)
-        return int(self.consumer.offsets_for_times([place], timeout=30)[0].offset)
+    def offset_for_time(self, topic: str, partition: int, time: int) -> int:
+        position = confluent_kafka.TopicPartition(topic, partition, time)
+        return int(self.consumer.offsets_for_times([position], timeout=30)[0].offset)
 
     def close(self) -> None:
         self.consumer.close()

@@ -1,4 +1,4 @@
-"""What services do with Kafka, in kafka-python and librdkafka. ../test.sh runs it on a world of its own."""
+"""Tests common Kafka usage with kafka-python and librdkafka. ../test.sh runs it against a temporary cluster."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ import pytest
 from libraries import Event, KafkaPython, Library, Librdkafka, Member
 
 LIBRARIES: dict[str, Library] = {"kafka-python": KafkaPython(), "librdkafka": Librdkafka()}
-IN_GROUPS = [(name, protocol) for name, library in LIBRARIES.items() for protocol in library.protocols]
+GROUP_CASES = [(name, protocol) for name, library in LIBRARIES.items() for protocol in library.protocols]
 
 
 @pytest.fixture
 def topic(request: pytest.FixtureRequest) -> str:
-    """A name that no other test has."""
+    """A topic name that is unique to the test."""
     return "".join(c if c.isalnum() else "-" for c in request.node.name).strip("-")
 
 
 @pytest.fixture
 def members() -> Iterator[list[Member]]:
-    """Those that the test has begun, which end with it."""
+    """The test's group members, which are closed when it ends."""
     members: list[Member] = []
     yield members
     for member in members:
@@ -35,19 +35,19 @@ def numbered(first: int, end: int) -> list[Event]:
     return [Event(f"{n}".encode(), f"key-{n % 10}".encode()) for n in range(first, end)]
 
 
-def gather(members: list[Member], is_done: Callable[[list[Event]], bool]) -> list[Event]:
-    """Lets members work in turns. What one has handled is committed before another can take it over."""
+def poll_until(members: list[Member], is_done: Callable[[list[Event]], bool]) -> list[Event]:
+    """Polls the members in turn until `is_done`. Each commits its events before another can take over."""
     events: list[Event] = []
     deadline = time.monotonic() + 60
     while not is_done(events):
-        assert time.monotonic() < deadline, f"{len(events)} events came; partitions: {shares(members)}"
+        assert time.monotonic() < deadline, f"{len(events)} events received; partitions: {partition_counts(members)}"
         for member in members:
             events += member.poll()
             member.commit()
     return events
 
 
-def shares(members: list[Member]) -> list[int]:
+def partition_counts(members: list[Member]) -> list[int]:
     return [len(member.partitions()) for member in members]
 
 
@@ -57,38 +57,38 @@ def values(events: list[Event]) -> list[int]:
 
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "lz4", "zstd"])
 @pytest.mark.parametrize("name", LIBRARIES)
-def test_events_come_as_they_were_sent(name: str, compression: str, topic: str, members: list[Member]) -> None:
+def test_events_round_trip(name: str, compression: str, topic: str, members: list[Member]) -> None:
     library = LIBRARIES[name]
     library.create(topic, 1)
     sent = [Event(b"%d" % n * 100, b"key", 1_700_000_000_000 + 1000 * n, (("a", b"1"), ("a", b""))) for n in range(200)]
     library.publish("us", topic, sent, compression)
     members.append(library.member("us", topic, [topic]))
-    came = gather(members, lambda events: len(events) >= len(sent))
-    places = [(event.topic, event.partition, event.offset) for event in came]
-    assert places == [(topic, 0, n) for n in range(len(sent))]
-    assert [Event(one.value, one.key, one.time, one.headers) for one in came] == sent
-    assert members[0].since(topic, 0, 1_700_000_041_500) == 42
+    received = poll_until(members, lambda events: len(events) >= len(sent))
+    positions = [(event.topic, event.partition, event.offset) for event in received]
+    assert positions == [(topic, 0, n) for n in range(len(sent))]
+    assert [Event(event.value, event.key, event.time, event.headers) for event in received] == sent
+    assert members[0].offset_for_time(topic, 0, 1_700_000_041_500) == 42
 
 
-@pytest.mark.parametrize(("name", "protocol"), IN_GROUPS)
+@pytest.mark.parametrize(("name", "protocol"), GROUP_CASES)
 def test_members_share_the_work(name: str, protocol: str, topic: str, members: list[Member]) -> None:
     library = LIBRARIES[name]
     library.create(topic, 4)
     library.publish("us", topic, numbered(0, 100))
     members.append(library.member("us", topic, [topic], protocol))
-    came = gather(members, lambda events: len(events) >= 100)
+    received = poll_until(members, lambda events: len(events) >= 100)
     members.append(library.member("us", topic, [topic], protocol))
-    came += gather(members, lambda _: shares(members) == [2, 2])
+    received += poll_until(members, lambda _: partition_counts(members) == [2, 2])
     library.publish("us", topic, numbered(100, 200))
-    came += gather(members, lambda events: len(events) >= 100)
+    received += poll_until(members, lambda events: len(events) >= 100)
     members.pop().close()
-    came += gather(members, lambda _: shares(members) == [4])
+    received += poll_until(members, lambda _: partition_counts(members) == [4])
     members.pop().close()
-    # Whoever comes next goes on where they were.
+    # A new member resumes from the committed offsets.
     library.publish("us", topic, numbered(200, 201))
     members.append(library.member("us", topic, [topic], protocol))
-    came += gather(members, lambda events: bool(events))
-    assert values(came) == list(range(201))
+    received += poll_until(members, lambda events: bool(events))
+    assert values(received) == list(range(201))
 
 
 @pytest.mark.parametrize("name", LIBRARIES)
@@ -101,23 +101,23 @@ def test_other_regions_are_read_as_topics(name: str, topic: str, members: list[M
         assert time.monotonic() < deadline, "eu does not hear of the topic"
     library.publish("eu", topic, numbered(100, 150))
     members.append(library.member("eu", topic, [topic, f"us.{topic}"]))
-    came = gather(members, lambda events: len(events) >= 150)
-    assert values([event for event in came if event.topic == topic]) == list(range(100, 150))
-    assert values([event for event in came if event.topic != topic]) == list(range(100))
+    received = poll_until(members, lambda events: len(events) >= 150)
+    assert values([event for event in received if event.topic == topic]) == list(range(100, 150))
+    assert values([event for event in received if event.topic != topic]) == list(range(100))
 
 
-@pytest.mark.parametrize("way", ["kafka-python", "librdkafka", "librdkafka-oauthbearer"])
-def test_secure(way: str, topic: str, members: list[Member]) -> None:
-    """The password, or the token, is an API key."""
-    mechanism = "OAUTHBEARER" if way.endswith("oauthbearer") else "PLAIN"
+@pytest.mark.parametrize("client", ["kafka-python", "librdkafka", "librdkafka-oauthbearer"])
+def test_secure(client: str, topic: str, members: list[Member]) -> None:
+    """An API key is accepted as the SASL password or as the OAuth token."""
+    mechanism = "OAUTHBEARER" if client.endswith("oauthbearer") else "PLAIN"
 
     def with_key(key: str) -> Library:
-        return KafkaPython(key) if way == "kafka-python" else Librdkafka(key, mechanism)
+        return KafkaPython(key) if client == "kafka-python" else Librdkafka(key, mechanism)
 
     library = with_key(os.environ["MERIDIAN_API_KEY"])
     library.create(topic, 1)
     library.publish("us", topic, numbered(0, 10))
     members.append(library.member("us", topic, [topic]))
-    assert values(gather(members, lambda events: len(events) >= 10)) == list(range(10))
+    assert values(poll_until(members, lambda events: len(events) >= 10)) == list(range(10))
     with pytest.raises((kafka.errors.KafkaError, confluent_kafka.KafkaException)):
-        with_key("mk_wrong").topics("us", patience=3)
+        with_key("mk_wrong").topics("us", timeout=3)

@@ -1,4 +1,4 @@
-"""Kafka Connect copies a file to a topic, and that to another file. All that it keeps is in topics too."""
+"""Tests that Kafka Connect copies a file to a topic and on to another file, with its own state in topics too."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from libraries import Librdkafka, nodes
 from programs import Programs, free_address, settings
 
 WORKER = "org.apache.kafka.connect.cli.ConnectDistributed"
-FILES = "org.apache.kafka.connect.file"
+FILE_CONNECTORS = "org.apache.kafka.connect.file"
 
 
 def configure(worker: str, name: str, connector: dict[str, str]) -> bool:
-    """Whether the worker has taken a connector. It does not while it starts."""
+    """Submits a connector and returns whether the worker accepted it. A starting worker does not."""
     body = json.dumps({"value.converter": "org.apache.kafka.connect.storage.StringConverter", **connector})
     address, headers = f"http://{worker}/connectors/{name}/config", {"Content-Type": "application/json"}
     request = urllib.request.Request(address, body.encode(), headers, method="PUT")
@@ -45,14 +45,14 @@ def test_a_file_is_copied(java: Programs, tmp_path: Path, exactly_once: str) -> 
 
     running = java.start(WORKER, worker)
     for kind, file, key in [("Source", source, "topic"), ("Sink", sink, "topics")]:
-        connector = {"connector.class": f"{FILES}.FileStream{kind}Connector", "file": str(file), key: topic}
-        java.until(f"{kind} is taken", partial(configure, rest, f"{topic}-{file.name}", connector))
-    java.until("the file is copied", lambda: sink.read_text() == lines(0, 100))
+        connector = {"connector.class": f"{FILE_CONNECTORS}.FileStream{kind}Connector", "file": str(file), key: topic}
+        java.wait_until(f"{kind} is taken", partial(configure, rest, f"{topic}-{file.name}", connector))
+    java.wait_until("the file is copied", lambda: sink.read_text() == lines(0, 100))
 
-    # Another worker finds the connectors, and how far each was.
+    # A new worker recovers the connectors and their offsets.
     running.terminate()
     running.wait()
     source.write_text(lines(0, 150))
     java.start(WORKER, worker)
-    java.until("the rest is copied", lambda: sink.read_text().endswith(lines(149, 150)))
+    java.wait_until("the rest is copied", lambda: sink.read_text().endswith(lines(149, 150)))
     assert sink.read_text() == lines(0, 150)

@@ -1,4 +1,4 @@
-"""A service comes from a real Kafka by MirrorMaker 2, as docs/develop/from-kafka.md says it, and goes there."""
+"""Tests migration from and to a real Kafka with MirrorMaker 2, as docs/develop/from-kafka.md describes."""
 
 from __future__ import annotations
 
@@ -13,39 +13,39 @@ from libraries import Event, Librdkafka, nodes
 from programs import ROOT, Programs
 
 
-def letters(first: int, end: int) -> list[Event]:
-    # Kafka soon deletes what is said to be a week old.
+def numbered(first: int, end: int) -> list[Event]:
+    # Use the current time, because Kafka soon deletes events whose timestamp is a week old.
     return [Event(b"%d" % n, time=int(1000 * time.time())) for n in range(first, end)]
 
 
-def position(region: str, topic: str) -> int:
-    """Where the group of a topic's name goes on. Below 0: it has no position there."""
-    asks = confluent_kafka.Consumer({"bootstrap.servers": nodes(region), "group.id": topic})
-    [place] = asks.committed([confluent_kafka.TopicPartition(topic, 0)], timeout=30)
-    asks.close()
-    return int(place.offset)
+def committed_offset(region: str, topic: str) -> int:
+    """Returns the committed offset of the group named after the topic, or a negative number if it has none."""
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": nodes(region), "group.id": topic})
+    [committed] = consumer.committed([confluent_kafka.TopicPartition(topic, 0)], timeout=30)
+    consumer.close()
+    return int(committed.offset)
 
 
 def settings(source: str, target: str, topic: str) -> str:
-    """Those of the manual, for one topic and its group."""
+    """Returns the manual's MirrorMaker settings, restricted to one topic and its group."""
     manual = (ROOT / "docs/develop/from-kafka.md").read_text()
     [text] = re.findall(r"```properties\n(clusters = .*?)```", manual, re.DOTALL)
     for name, region in {"old": source, "new": target}.items():
         text = re.sub(rf"(?m)^({name}\.bootstrap\.servers) = .*$", rf"\1 = {nodes(region)}", text)
     text = re.sub(r"(?m)(\.interval\.seconds) = 10$", r"\1 = 1", text)
     text += f"old->new.topics = {topic}\nold->new.groups = {topic}\n"
-    # That Kafka has one node.
-    own = ["checkpoints.topic", "heartbeats.topic", "offset-syncs.topic"]
-    own += ["config.storage", "offset.storage", "status.storage"]
-    return text + "replication.factor = 1\n" + "".join(f"{one}.replication.factor = 1\n" for one in own)
+    # The Kafka cluster has only one broker.
+    internal_topics = ["checkpoints.topic", "heartbeats.topic", "offset-syncs.topic"]
+    internal_topics += ["config.storage", "offset.storage", "status.storage"]
+    return text + "replication.factor = 1\n" + "".join(f"{name}.replication.factor = 1\n" for name in internal_topics)
 
 
 @pytest.mark.usefixtures("old")
 @pytest.mark.parametrize(("source", "target"), [("old", "us"), ("us", "old")])
-def test_a_service_moves(java: Programs, tmp_path: Path, source: str, target: str) -> None:
+def test_migrates_events_and_group_offsets(java: Programs, tmp_path: Path, source: str, target: str) -> None:
     library, topic = Librdkafka(), f"letters-to-{target}"
     library.create(topic, 1, source)
-    library.publish(source, topic, letters(0, 100))
+    library.publish(source, topic, numbered(0, 100))
     before = library.member(source, topic, [topic])
     handled = 0
     while handled < 100:
@@ -55,22 +55,22 @@ def test_a_service_moves(java: Programs, tmp_path: Path, source: str, target: st
 
     (tmp_path / "mm2.properties").write_text(settings(source, target, topic))
     java.start("org.apache.kafka.connect.mirror.MirrorMaker", tmp_path / "mm2.properties")
-    java.until("the position of the group comes", lambda: position(target, topic) >= 0)
-    first = position(target, topic)
+    java.wait_until("the position of the group comes", lambda: committed_offset(target, topic) >= 0)
+    first = committed_offset(target, topic)
     assert 0 < first <= 100
 
-    # It goes on live.
-    library.publish(source, topic, letters(100, 110))
+    # MirrorMaker also copies newly published events.
+    library.publish(source, topic, numbered(100, 110))
     after = library.member(target, topic, [topic])
-    came: list[Event] = []
+    received: list[Event] = []
 
     def has_all() -> bool:
-        came.extend(after.poll())
-        return bool(came) and came[-1].value == b"109"
+        received.extend(after.poll())
+        return bool(received) and received[-1].value == b"109"
 
-    java.until("the last event comes", has_all)
+    java.wait_until("the last event comes", has_all)
     after.close()
-    values = [event.value for event in came]
-    # A later position may have come meanwhile.
+    values = [event.value for event in received]
+    # MirrorMaker may have synchronised a later offset in the meantime.
     assert 10 <= len(values) <= 110 - first
     assert values == [b"%d" % n for n in range(110 - len(values), 110)]

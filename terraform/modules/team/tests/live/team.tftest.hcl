@@ -1,4 +1,4 @@
-# The same on a real cluster: the provider takes it from MERIDIAN_CLUSTER. `terraform test -test-directory=tests/live`
+# Tests the module against the real cluster in MERIDIAN_CLUSTER: `terraform test -test-directory=tests/live`
 provider "meridian" {
   timeout = "2m"
 }

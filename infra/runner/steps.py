@@ -174,7 +174,7 @@ SHORT_SUITES = [
 ]
 
 DATA_PATH = ["services/log/*/src/*", "services/replication/*/src/*"]
-SERVER = [*DATA_PATH, "services/api/coordination/src/*", "services/api/*/src/*", "services/billing/metering/src/*", "services/node/src/*"]
+SERVER = [*DATA_PATH, "services/api/*/src/*", "services/billing/metering/src/*", "services/node/src/*"]
 COMMAND = ["services/cli/src/*", "services/tools/*/src/*"]
 SLOW_SUITES = [
     rust_tests("chaos", nextest(CHAOS_TESTS), covers=[*SERVER, *COMMAND, "chaos/*", "infra/observability/*"]),
@@ -186,7 +186,9 @@ SLOW_SUITES = [
     end_to_end("model", "chaos/model/test.sh long", *SERVER, "services/api/kafka/src/*", "services/tools/backup/src/*"),
     end_to_end("faults", 'make chaos STATE="$PROGRESS_FOLDER/faults.jsonl"', *DATA_PATH, "chaos/live/*"),
     end_to_end("browser", browser(""), "services/console/*", "services/api/admin/src/*"),
-    end_to_end("kafka-clients", "services/api/kafka/clients/test.sh", "services/api/kafka/*", "services/tools/import/*"),
+    end_to_end(
+        "kafka-clients", "services/api/kafka/clients/test.sh", "services/api/kafka/*", "services/tools/import/*"
+    ),
     end_to_end(
         "package", "infra/package/test.sh", "infra/package/*", "docs/get-started/install.md", "docs/operate/security.md"
     ),

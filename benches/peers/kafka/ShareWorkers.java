@@ -114,7 +114,7 @@ public final class ShareWorkers {
         }
 
         synchronized void recordLease(byte[] value) {
-            int number = Math.toIntExact(ByteBuffer.wrap(value).line(ByteOrder.LITTLE_ENDIAN).getLong());
+            int number = Math.toIntExact(ByteBuffer.wrap(value).order(ByteOrder.LITTLE_ENDIAN).getLong());
             if (number >= events || leased.get(number)) {
                 throw new IllegalStateException("event " + number + " of " + events + " came twice, or is none of them");
             }

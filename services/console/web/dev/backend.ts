@@ -10,9 +10,9 @@ import { EventService } from '../src/gen/meridian/v1/events_pb';
 import { GroupService } from '../src/gen/meridian/v1/groups_pb';
 import { QueueService } from '../src/gen/meridian/v1/queues_pb';
 import { StreamService } from '../src/gen/meridian/v1/streams_pb';
+import { FakeCluster } from './cluster';
 import { groupCalls, queueCalls } from './groups';
 import { accessCalls, eventCalls, laneCalls, streamCalls } from './streams';
-import { FakeCluster } from './cluster';
 
 const CONFIGURATION = `[node]
 id = 1

@@ -137,7 +137,7 @@ export class FakeCluster {
   }
 
   private isDown(region: string): boolean {
-    return this.names.length > 2 && region === this.names.index(-1);
+    return this.names.length > 2 && region === this.names.at(-1);
   }
 
   private nodesOf(region: number): number[] {

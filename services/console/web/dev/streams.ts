@@ -38,7 +38,8 @@ const offsetOf = (cursor: Uint8Array) => [...decodeCursor(cursor).values()][0] ?
 
 /** Returns the fake stream with the given index. */
 function stream(index: number) {
-  const labels: Record<string, string> = index % 3 === 0 ? { team: 'payments', note: '=cmd|x <b>שלום</b>' } : {};
+  const labels: Record<string, string> =
+    index % 3 === 0 ? { team: 'payments', note: '=cmd|x <b>שלום</b>' } : {};
   return {
     id: BigInt(index + 1),
     name: { tenant: 'default', stream: index === 0 ? 'x'.repeat(249) : `stream-${index}` },
@@ -129,7 +130,10 @@ function keptFrom(whatIf: GetRetentionRequest['whatIf'], region: string, now: bi
       const all = whatIf.value;
       const { retentionMs = all.retentionMs, retentionBytes = all.retentionBytes } =
         all.regionRetention[region] ?? {};
-      return max(expiredCount(retentionMs, RETAINED.intervalMs), expiredCount(retentionBytes, RETAINED.bytes));
+      return max(
+        expiredCount(retentionMs, RETAINED.intervalMs),
+        expiredCount(retentionBytes, RETAINED.bytes),
+      );
     }
     default:
       return 0n;
@@ -142,7 +146,8 @@ export const laneCalls: Pick<
 > = {
   getRetention: ({ stream: name, whatIf }, { requestHeader }) => {
     const [region, index, now] = [regionOf(requestHeader), streamIndex(name), BigInt(Date.now())];
-    if (region === 'ap' && index === FAILING_STREAM) throw new ConnectError('ap is unreachable', Code.Unavailable);
+    if (region === 'ap' && index === FAILING_STREAM)
+      throw new ConnectError('ap is unreachable', Code.Unavailable);
     const isHolding = region === 'us' && whatIf.case === undefined;
     const first = trimmed.get(index) ?? 0n;
     const retainedFrom = isHolding ? 1234n : keptFrom(whatIf, region, now);
@@ -307,7 +312,9 @@ async function* audit(context: HandlerContext) {
     details: { partitions: 4 },
     outcome: index === 2 ? undefined : index % 4 === 3 ? 'PERMISSION_DENIED' : 'OK',
     message:
-      index % 4 === 3 ? 'service:billing does not have permission manage-streams on default/orders' : undefined,
+      index % 4 === 3
+        ? 'service:billing does not have permission manage-streams on default/orders'
+        : undefined,
     count: index % 8 === 7 ? 1200 : 1,
   });
   const events = Array.from({ length: 500 }, (_, index) => ({

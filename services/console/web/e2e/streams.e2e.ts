@@ -3,8 +3,8 @@
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
 import { a11yViolations, launch, open, screenshot } from './browser';
-import { TestCluster } from './test-cluster';
 import { publish } from './publish';
+import { TestCluster } from './test-cluster';
 
 let browser: Browser;
 let cluster: TestCluster;

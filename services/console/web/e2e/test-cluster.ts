@@ -147,7 +147,9 @@ export class TestCluster {
     const formatted = spawnSync(binary, ['format', '--config', 'node.toml'], options);
     const disk = /disk ([0-9a-f-]{36})/.exec(formatted.stdout + formatted.stderr)?.[1];
     if (disk === undefined) throw new Error(`format says no disk: ${formatted.stdout}${formatted.stderr}`);
-    this.#pendingNodes.push(spawn(binary, ['serve', '--config', 'node.toml'], { cwd: directory, stdio: 'ignore' }));
+    this.#pendingNodes.push(
+      spawn(binary, ['serve', '--config', 'node.toml'], { cwd: directory, stdio: 'ignore' }),
+    );
     return { id, disk, peer: `http://${peer}`, client: `http://${client}` };
   }
 

@@ -122,9 +122,9 @@ class KafkaPythonMember:
         batches = self.consumer.poll(timeout_ms=int(1000 * POLL_TIMEOUT_SECONDS))
         self.has_uncommitted |= bool(batches)
         return [
-            Event(record.value, record.key, record.timestamp, tuple(record.headers), record.topic, record.partition, record.offset)
+            Event(msg.value, msg.key, msg.timestamp, tuple(msg.headers), msg.topic, msg.partition, msg.offset)
             for batch in batches.values()
-            for record in batch
+            for msg in batch
         ]
 
     def partitions(self) -> set[tuple[str, int]]:

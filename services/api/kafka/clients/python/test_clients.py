@@ -40,7 +40,7 @@ def poll_until(members: list[Member], is_done: Callable[[list[Event]], bool]) ->
     events: list[Event] = []
     deadline = time.monotonic() + 60
     while not is_done(events):
-        assert time.monotonic() < deadline, f"{len(events)} events received; partitions: {partition_counts(members)}"
+        assert time.monotonic() < deadline, f"{len(events)} events came; partitions: {partition_counts(members)}"
         for member in members:
             events += member.poll()
             member.commit()

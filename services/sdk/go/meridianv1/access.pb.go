@@ -2006,7 +2006,7 @@ var File_meridian_v1_access_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x18meridian/v1/access.proto\x12\vmeridian.v1\"\x0f\n" +
+	"\x18meridian/v1/access.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\x0f\n" +
 	"\rWhoAmIRequest\"\xfd\x01\n" +
 	"\x0eWhoAmIResponse\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1c\n" +
@@ -2123,25 +2123,36 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x12DeleteGrantRequest\x12(\n" +
 	"\x05grant\x18\x01 \x01(\v2\x12.meridian.v1.GrantR\x05grant\"/\n" +
 	"\x13DeleteGrantResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted2\x89\v\n" +
-	"\rAccessService\x12A\n" +
-	"\x06WhoAmI\x12\x1a.meridian.v1.WhoAmIRequest\x1a\x1b.meridian.v1.WhoAmIResponse\x12P\n" +
-	"\vCheckAccess\x12\x1f.meridian.v1.CheckAccessRequest\x1a .meridian.v1.CheckAccessResponse\x12S\n" +
-	"\fCreateTenant\x12 .meridian.v1.CreateTenantRequest\x1a!.meridian.v1.CreateTenantResponse\x12P\n" +
-	"\vListTenants\x12\x1f.meridian.v1.ListTenantsRequest\x1a .meridian.v1.ListTenantsResponse\x12S\n" +
-	"\fDeleteTenant\x12 .meridian.v1.DeleteTenantRequest\x1a!.meridian.v1.DeleteTenantResponse\x12k\n" +
-	"\x14CreateServiceAccount\x12(.meridian.v1.CreateServiceAccountRequest\x1a).meridian.v1.CreateServiceAccountResponse\x12h\n" +
-	"\x13ListServiceAccounts\x12'.meridian.v1.ListServiceAccountsRequest\x1a(.meridian.v1.ListServiceAccountsResponse\x12k\n" +
-	"\x14DeleteServiceAccount\x12(.meridian.v1.DeleteServiceAccountRequest\x1a).meridian.v1.DeleteServiceAccountResponse\x12V\n" +
-	"\rSetHomeTenant\x12!.meridian.v1.SetHomeTenantRequest\x1a\".meridian.v1.SetHomeTenantResponse\x12\\\n" +
-	"\x0fListHomeTenants\x12#.meridian.v1.ListHomeTenantsRequest\x1a$.meridian.v1.ListHomeTenantsResponse\x12S\n" +
-	"\fCreateApiKey\x12 .meridian.v1.CreateApiKeyRequest\x1a!.meridian.v1.CreateApiKeyResponse\x12P\n" +
-	"\vListApiKeys\x12\x1f.meridian.v1.ListApiKeysRequest\x1a .meridian.v1.ListApiKeysResponse\x12S\n" +
-	"\fRevokeApiKey\x12 .meridian.v1.RevokeApiKeyRequest\x1a!.meridian.v1.RevokeApiKeyResponse\x12P\n" +
-	"\vCreateGrant\x12\x1f.meridian.v1.CreateGrantRequest\x1a .meridian.v1.CreateGrantResponse\x12M\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted2\xb3\x11\n" +
+	"\rAccessService\x12I\n" +
+	"\x06WhoAmI\x12\x1a.meridian.v1.WhoAmIRequest\x1a\x1b.meridian.v1.WhoAmIResponse\"\x06ڑ$\x02\b\x01\x12X\n" +
+	"\vCheckAccess\x12\x1f.meridian.v1.CheckAccessRequest\x1a .meridian.v1.CheckAccessResponse\"\x06ڑ$\x02\b\x01\x12\x8d\x01\n" +
+	"\fCreateTenant\x12 .meridian.v1.CreateTenantRequest\x1a!.meridian.v1.CreateTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
+	"\rtenant {name}*\acreated\x12b\n" +
+	"\vListTenants\x12\x1f.meridian.v1.ListTenantsRequest\x1a .meridian.v1.ListTenantsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\x8d\x01\n" +
+	"\fDeleteTenant\x12 .meridian.v1.DeleteTenantRequest\x1a!.meridian.v1.DeleteTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
+	"\rtenant {name}*\adeleted\x12\xab\x01\n" +
+	"\x14CreateServiceAccount\x12(.meridian.v1.CreateServiceAccountRequest\x1a).meridian.v1.CreateServiceAccountResponse\">ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x1e\n" +
+	"\x06{name}\x1a\vdescription*\achanged\x12\x86\x01\n" +
+	"\x13ListServiceAccounts\x12'.meridian.v1.ListServiceAccountsRequest\x1a(.meridian.v1.ListServiceAccountsResponse\"\x1cڑ$\x18\x12\rmanage-access\x1a\acluster\x12\x9e\x01\n" +
+	"\x14DeleteServiceAccount\x12(.meridian.v1.DeleteServiceAccountRequest\x1a).meridian.v1.DeleteServiceAccountResponse\"1ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x11\n" +
+	"\x06{name}*\adeleted\x12\xd1\x01\n" +
+	"\rSetHomeTenant\x12!.meridian.v1.SetHomeTenantRequest\x1a\".meridian.v1.SetHomeTenantResponse\"yڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$Y\n" +
+	"\x17{home_tenant.principal}\x12\x1ehome_tenant=home_tenant.tenant\x12\x15home_tenant.automatic*\achanged\x12z\n" +
+	"\x0fListHomeTenants\x12#.meridian.v1.ListHomeTenantsRequest\x1a$.meridian.v1.ListHomeTenantsResponse\"\x1cڑ$\x18\x12\rmanage-access\x1a\acluster\x12\x91\x01\n" +
+	"\fCreateApiKey\x12 .meridian.v1.CreateApiKeyRequest\x1a!.meridian.v1.CreateApiKeyResponse\"<ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x1c\n" +
+	"\v{principal}\x1a\rexpires_at_ms\x12n\n" +
+	"\vListApiKeys\x12\x1f.meridian.v1.ListApiKeysRequest\x1a .meridian.v1.ListApiKeysResponse\"\x1cڑ$\x18\x12\rmanage-access\x1a\acluster\x12\x8c\x01\n" +
+	"\fRevokeApiKey\x12 .meridian.v1.RevokeApiKeyRequest\x1a!.meridian.v1.RevokeApiKeyResponse\"7ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x17\n" +
+	"\fAPI key {id}*\arevoked\x12\xa8\x01\n" +
+	"\vCreateGrant\x12\x1f.meridian.v1.CreateGrantRequest\x1a .meridian.v1.CreateGrantResponse\"Vڑ$\x16\x12\rmanage-access\x1a\x05grant\xe2\x91$8\n" +
+	"\x11{grant.principal}\x12\n" +
+	"grant.role\x12\x0egrant.resource*\acreated\x12h\n" +
 	"\n" +
-	"ListGrants\x12\x1e.meridian.v1.ListGrantsRequest\x1a\x1f.meridian.v1.ListGrantsResponse\x12P\n" +
-	"\vDeleteGrant\x12\x1f.meridian.v1.DeleteGrantRequest\x1a .meridian.v1.DeleteGrantResponseBN\n" +
+	"ListGrants\x12\x1e.meridian.v1.ListGrantsRequest\x1a\x1f.meridian.v1.ListGrantsResponse\"\x19ڑ$\x15\x12\rmanage-access\x1a\x04rows\x12\xa8\x01\n" +
+	"\vDeleteGrant\x12\x1f.meridian.v1.DeleteGrantRequest\x1a .meridian.v1.DeleteGrantResponse\"Vڑ$\x16\x12\rmanage-access\x1a\x05grant\xe2\x91$8\n" +
+	"\x11{grant.principal}\x12\n" +
+	"grant.role\x12\x0egrant.resource*\adeletedBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (
@@ -2251,6 +2262,7 @@ func file_meridian_v1_access_proto_init() {
 	if File_meridian_v1_access_proto != nil {
 		return
 	}
+	file_meridian_v1_common_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

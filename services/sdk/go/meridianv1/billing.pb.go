@@ -3926,33 +3926,45 @@ const file_meridian_v1_billing_proto_rawDesc = "" +
 	"\x04node\x18\x05 \x01(\rR\x04node\x12\x1b\n" +
 	"\twindow_ms\x18\x06 \x01(\x04R\bwindowMs\x12\x18\n" +
 	"\amessage\x18\a \x01(\tR\amessage\x12\x14\n" +
-	"\x05alarm\x18\b \x01(\bR\x05alarm2\xc2\x0f\n" +
-	"\x0eBillingService\x12V\n" +
-	"\rStartMetering\x12!.meridian.v1.StartMeteringRequest\x1a\".meridian.v1.StartMeteringResponse\x12P\n" +
-	"\vGetMetering\x12\x1f.meridian.v1.GetMeteringRequest\x1a .meridian.v1.GetMeteringResponse\x12\\\n" +
-	"\x0fPutOrganisation\x12#.meridian.v1.PutOrganisationRequest\x1a$.meridian.v1.PutOrganisationResponse\x12b\n" +
-	"\x11ListOrganisations\x12%.meridian.v1.ListOrganisationsRequest\x1a&.meridian.v1.ListOrganisationsResponse\x12e\n" +
-	"\x12DeleteOrganisation\x12&.meridian.v1.DeleteOrganisationRequest\x1a'.meridian.v1.DeleteOrganisationResponse\x12G\n" +
-	"\bPutQuota\x12\x1c.meridian.v1.PutQuotaRequest\x1a\x1d.meridian.v1.PutQuotaResponse\x12M\n" +
+	"\x05alarm\x18\b \x01(\bR\x05alarm2\xa8\x1b\n" +
+	"\x0eBillingService\x12\x97\x01\n" +
+	"\rStartMetering\x12!.meridian.v1.StartMeteringRequest\x1a\".meridian.v1.StartMeteringResponse\"?ڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$\x1e\n" +
+	"\bmetering\x12\twindow_ms*\astarted\x12X\n" +
+	"\vGetMetering\x12\x1f.meridian.v1.GetMeteringRequest\x1a .meridian.v1.GetMeteringResponse\"\x06ڑ$\x02\b\x01\x12\xf3\x01\n" +
+	"\x0fPutOrganisation\x12#.meridian.v1.PutOrganisationRequest\x1a$.meridian.v1.PutOrganisationResponse\"\x94\x01ڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$s\n" +
+	" organisation {organisation.name}\x1a\x19organisation.display_name\x1a\x16organisation.rate_card\x1a\x13organisation.labels*\achanged\x12\x7f\n" +
+	"\x11ListOrganisations\x12%.meridian.v1.ListOrganisationsRequest\x1a&.meridian.v1.ListOrganisationsResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12\xad\x01\n" +
+	"\x12DeleteOrganisation\x12&.meridian.v1.DeleteOrganisationRequest\x1a'.meridian.v1.DeleteOrganisationResponse\"Fڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$%\n" +
+	"\x13organisation {name}\x12\x05force*\adeleted\x12\xc9\x02\n" +
+	"\bPutQuota\x12\x1c.meridian.v1.PutQuotaRequest\x1a\x1d.meridian.v1.PutQuotaResponse\"\xff\x01ڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$\xdd\x01\n" +
+	"\x1aquota of {quota.principal}\x1a\x1equota.ingress_bytes_per_second\x1a\x1dquota.egress_bytes_per_second\x1a\x19quota.requests_per_second\x1a\x11quota.connections\x1a\rquota.streams\x1a\x10quota.partitions\x1a\x12quota.stored_bytes\x1a\x14quota.mirrored_bytes*\achanged\x12i\n" +
 	"\n" +
-	"ListQuotas\x12\x1e.meridian.v1.ListQuotasRequest\x1a\x1f.meridian.v1.ListQuotasResponse\x12P\n" +
-	"\vDeleteQuota\x12\x1f.meridian.v1.DeleteQuotaRequest\x1a .meridian.v1.DeleteQuotaResponse\x12J\n" +
-	"\tPutBudget\x12\x1d.meridian.v1.PutBudgetRequest\x1a\x1e.meridian.v1.PutBudgetResponse\x12P\n" +
-	"\vListBudgets\x12\x1f.meridian.v1.ListBudgetsRequest\x1a .meridian.v1.ListBudgetsResponse\x12S\n" +
-	"\fDeleteBudget\x12 .meridian.v1.DeleteBudgetRequest\x1a!.meridian.v1.DeleteBudgetResponse\x12P\n" +
-	"\vPutRateCard\x12\x1f.meridian.v1.PutRateCardRequest\x1a .meridian.v1.PutRateCardResponse\x12V\n" +
-	"\rListRateCards\x12!.meridian.v1.ListRateCardsRequest\x1a\".meridian.v1.ListRateCardsResponse\x12Y\n" +
-	"\x0eDeleteRateCard\x12\".meridian.v1.DeleteRateCardRequest\x1a#.meridian.v1.DeleteRateCardResponse\x12G\n" +
-	"\bGetUsage\x12\x1c.meridian.v1.GetUsageRequest\x1a\x1d.meridian.v1.GetUsageResponse\x12D\n" +
-	"\aGetCost\x12\x1b.meridian.v1.GetCostRequest\x1a\x1c.meridian.v1.GetCostResponse\x12M\n" +
+	"ListQuotas\x12\x1e.meridian.v1.ListQuotasRequest\x1a\x1f.meridian.v1.ListQuotasResponse\"\x1aڑ$\x16\x12\x0emanage-billing\x1a\x04used\x12\x92\x01\n" +
+	"\vDeleteQuota\x12\x1f.meridian.v1.DeleteQuotaRequest\x1a .meridian.v1.DeleteQuotaResponse\"@ڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$\x1f\n" +
+	"\x14quota of {principal}*\adeleted\x12\xe7\x01\n" +
+	"\tPutBudget\x12\x1d.meridian.v1.PutBudgetRequest\x1a\x1e.meridian.v1.PutBudgetResponse\"\x9a\x01ڑ$,\x12\x0emanage-billing\x1a\x05owned\"\x13budget.organisation\xe2\x91$f\n" +
+	"*budget {budget.organisation}/{budget.name}\x12\rbudget.amount\x12\rbudget.labels\x12\x11budget.thresholds*\achanged\x12m\n" +
+	"\vListBudgets\x12\x1f.meridian.v1.ListBudgetsRequest\x1a .meridian.v1.ListBudgetsResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12\xa9\x01\n" +
+	"\fDeleteBudget\x12 .meridian.v1.DeleteBudgetRequest\x1a!.meridian.v1.DeleteBudgetResponse\"Tڑ$%\x12\x0emanage-billing\x1a\x05owned\"\forganisation\xe2\x91$'\n" +
+	"\x1cbudget {organisation}/{name}*\adeleted\x12\xa3\x01\n" +
+	"\vPutRateCard\x12\x1f.meridian.v1.PutRateCardRequest\x1a .meridian.v1.PutRateCardResponse\"Qڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$0\n" +
+	"\x10rate card {name}\x12\adry_run\"\n" +
+	"bytes=text*\achanged\x12s\n" +
+	"\rListRateCards\x12!.meridian.v1.ListRateCardsRequest\x1a\".meridian.v1.ListRateCardsResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12\x97\x01\n" +
+	"\x0eDeleteRateCard\x12\".meridian.v1.DeleteRateCardRequest\x1a#.meridian.v1.DeleteRateCardResponse\"<ڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$\x1b\n" +
+	"\x10rate card {name}*\adeleted\x12c\n" +
+	"\bGetUsage\x12\x1c.meridian.v1.GetUsageRequest\x1a\x1d.meridian.v1.GetUsageResponse\"\x1aڑ$\x16\x12\x0emanage-billing\x1a\x04used\x12a\n" +
+	"\aGetCost\x12\x1b.meridian.v1.GetCostRequest\x1a\x1c.meridian.v1.GetCostResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12j\n" +
 	"\n" +
-	"GetInvoice\x12\x1e.meridian.v1.GetInvoiceRequest\x1a\x1f.meridian.v1.GetInvoiceResponse\x12S\n" +
-	"\fListInvoices\x12 .meridian.v1.ListInvoicesRequest\x1a!.meridian.v1.ListInvoicesResponse\x12S\n" +
-	"\fSealInvoices\x12 .meridian.v1.SealInvoicesRequest\x1a!.meridian.v1.SealInvoicesResponse\x12_\n" +
-	"\x10CreateCreditNote\x12$.meridian.v1.CreateCreditNoteRequest\x1a%.meridian.v1.CreateCreditNoteResponse\x12S\n" +
-	"\fCheckInvoice\x12 .meridian.v1.CheckInvoiceRequest\x1a!.meridian.v1.CheckInvoiceResponse\x12Y\n" +
-	"\x0eListLineFrames\x12\".meridian.v1.ListLineFramesRequest\x1a#.meridian.v1.ListLineFramesResponse\x12b\n" +
-	"\x11GetReconciliation\x12%.meridian.v1.GetReconciliationRequest\x1a&.meridian.v1.GetReconciliationResponseBN\n" +
+	"GetInvoice\x12\x1e.meridian.v1.GetInvoiceRequest\x1a\x1f.meridian.v1.GetInvoiceResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12p\n" +
+	"\fListInvoices\x12 .meridian.v1.ListInvoicesRequest\x1a!.meridian.v1.ListInvoicesResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12\xa9\x01\n" +
+	"\fSealInvoices\x12 .meridian.v1.SealInvoicesRequest\x1a!.meridian.v1.SealInvoicesResponse\"Tڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$3\n" +
+	"\x1borganisation {organisation}\x12\x05month\x12\x05early*\x06sealed\x12\xb4\x01\n" +
+	"\x10CreateCreditNote\x12$.meridian.v1.CreateCreditNoteRequest\x1a%.meridian.v1.CreateCreditNoteResponse\"Sڑ$\x19\x12\x0emanage-billing\x1a\acluster\xe2\x91$2\n" +
+	"\x11invoice {invoice}\x12\x06amount\x12\x04line\x12\x06reason*\acreated\x12p\n" +
+	"\fCheckInvoice\x12 .meridian.v1.CheckInvoiceRequest\x1a!.meridian.v1.CheckInvoiceResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12v\n" +
+	"\x0eListLineFrames\x12\".meridian.v1.ListLineFramesRequest\x1a#.meridian.v1.ListLineFramesResponse\"\x1bڑ$\x17\x12\x0emanage-billing\x1a\x05owned\x12\x81\x01\n" +
+	"\x11GetReconciliation\x12%.meridian.v1.GetReconciliationRequest\x1a&.meridian.v1.GetReconciliationResponse\"\x1dڑ$\x19\x12\x0emanage-billing\x1a\aclusterBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (

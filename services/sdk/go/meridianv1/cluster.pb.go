@@ -5063,29 +5063,36 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\a \x01(\x04R\ttimeoutMs\"9\n" +
 	"\x15RestoreRegionResponse\x12 \n" +
-	"\vincarnation\x18\x01 \x01(\rR\vincarnation2\xd1\n" +
+	"\vincarnation\x18\x01 \x01(\rR\vincarnation2\xba\x0f\n" +
+	"\x0eClusterService\x12X\n" +
+	"\vGetTopology\x12\x1f.meridian.v1.GetTopologyRequest\x1a .meridian.v1.GetTopologyResponse\"\x06ڑ$\x02\b\x01\x12V\n" +
+	"\x06GetLag\x12\x1a.meridian.v1.GetLagRequest\x1a\x1b.meridian.v1.GetLagResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12\\\n" +
+	"\bGetWorld\x12\x1c.meridian.v1.GetWorldRequest\x1a\x1d.meridian.v1.GetWorldResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12Y\n" +
+	"\aGetNode\x12\x1b.meridian.v1.GetNodeRequest\x1a\x1c.meridian.v1.GetNodeResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12^\n" +
+	"\tListLanes\x12\x1d.meridian.v1.ListLanesRequest\x1a\x1e.meridian.v1.ListLanesResponse\"\x12ڑ$\x0e\x12\x04view\x1a\x06stream\x12g\n" +
+	"\fGetRetention\x12 .meridian.v1.GetRetentionRequest\x1a!.meridian.v1.GetRetentionResponse\"\x12ڑ$\x0e\x12\x04view\x1a\x06stream\x12Y\n" +
+	"\bListGaps\x12\x1c.meridian.v1.ListGapsRequest\x1a\x1d.meridian.v1.ListGapsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\xcd\x01\n" +
+	"\x10SkipTransactions\x12$.meridian.v1.SkipTransactionsRequest\x1a%.meridian.v1.SkipTransactionsResponse\"lڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$L\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12\x14origin=origin_region\x12\n" +
+	"partitions\x12\adry_run\x12a\n" +
 	"\n" +
-	"\x0eClusterService\x12P\n" +
-	"\vGetTopology\x12\x1f.meridian.v1.GetTopologyRequest\x1a .meridian.v1.GetTopologyResponse\x12A\n" +
-	"\x06GetLag\x12\x1a.meridian.v1.GetLagRequest\x1a\x1b.meridian.v1.GetLagResponse\x12G\n" +
-	"\bGetWorld\x12\x1c.meridian.v1.GetWorldRequest\x1a\x1d.meridian.v1.GetWorldResponse\x12D\n" +
-	"\aGetNode\x12\x1b.meridian.v1.GetNodeRequest\x1a\x1c.meridian.v1.GetNodeResponse\x12J\n" +
-	"\tListLanes\x12\x1d.meridian.v1.ListLanesRequest\x1a\x1e.meridian.v1.ListLanesResponse\x12S\n" +
-	"\fGetRetention\x12 .meridian.v1.GetRetentionRequest\x1a!.meridian.v1.GetRetentionResponse\x12G\n" +
-	"\bListGaps\x12\x1c.meridian.v1.ListGapsRequest\x1a\x1d.meridian.v1.ListGapsResponse\x12_\n" +
-	"\x10SkipTransactions\x12$.meridian.v1.SkipTransactionsRequest\x1a%.meridian.v1.SkipTransactionsResponse\x12M\n" +
+	"DigestLane\x12\x1e.meridian.v1.DigestLaneRequest\x1a\x1f.meridian.v1.DigestLaneResponse\"\x12ڑ$\x0e\x12\x04view\x1a\x06stream\x12f\n" +
+	"\vDigestLanes\x12\x1f.meridian.v1.DigestLanesRequest\x1a .meridian.v1.DigestLanesResponse\"\x12ڑ$\x0e\x12\x04view\x1a\x06stream0\x01\x12U\n" +
 	"\n" +
-	"DigestLane\x12\x1e.meridian.v1.DigestLaneRequest\x1a\x1f.meridian.v1.DigestLaneResponse\x12R\n" +
-	"\vDigestLanes\x12\x1f.meridian.v1.DigestLanesRequest\x1a .meridian.v1.DigestLanesResponse0\x01\x12M\n" +
+	"ListShards\x12\x1e.meridian.v1.ListShardsRequest\x1a\x1f.meridian.v1.ListShardsResponse\"\x06ڑ$\x02\b\x01\x12\x8d\x01\n" +
+	"\aAddNode\x12\x1b.meridian.v1.AddNodeRequest\x1a\x1c.meridian.v1.AddNodeResponse\"Gڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$-\n" +
+	"\vnode {node}\x12\x06region\x12\x04peer\x12\x06client\x1a\breplaces\x12y\n" +
+	"\tDrainNode\x12\x1d.meridian.v1.DrainNodeRequest\x1a\x1e.meridian.v1.DrainNodeResponse\"-ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x13\n" +
+	"\vnode {node}\x1a\x04undo\x12v\n" +
 	"\n" +
-	"ListShards\x12\x1e.meridian.v1.ListShardsRequest\x1a\x1f.meridian.v1.ListShardsResponse\x12D\n" +
-	"\aAddNode\x12\x1b.meridian.v1.AddNodeRequest\x1a\x1c.meridian.v1.AddNodeResponse\x12J\n" +
-	"\tDrainNode\x12\x1d.meridian.v1.DrainNodeRequest\x1a\x1e.meridian.v1.DrainNodeResponse\x12M\n" +
-	"\n" +
-	"RemoveNode\x12\x1e.meridian.v1.RemoveNodeRequest\x1a\x1f.meridian.v1.RemoveNodeResponse\x12J\n" +
-	"\tMoveShard\x12\x1d.meridian.v1.MoveShardRequest\x1a\x1e.meridian.v1.MoveShardResponse\x12Y\n" +
-	"\x0eSetReplication\x12\".meridian.v1.SetReplicationRequest\x1a#.meridian.v1.SetReplicationResponse\x12V\n" +
-	"\rRestoreRegion\x12!.meridian.v1.RestoreRegionRequest\x1a\".meridian.v1.RestoreRegionResponseBN\n" +
+	"RemoveNode\x12\x1e.meridian.v1.RemoveNodeRequest\x1a\x1f.meridian.v1.RemoveNodeResponse\"'ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\r\n" +
+	"\vnode {node}\x12\x80\x01\n" +
+	"\tMoveShard\x12\x1d.meridian.v1.MoveShardRequest\x1a\x1e.meridian.v1.MoveShardResponse\"4ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x1a\n" +
+	"\x0eshard {number}\x12\x04from\x12\x02to\x12\x87\x01\n" +
+	"\x0eSetReplication\x12\".meridian.v1.SetReplicationRequest\x1a#.meridian.v1.SetReplicationResponse\",ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x12\n" +
+	"\x06region\x12\breplicas\x12\x96\x01\n" +
+	"\rRestoreRegion\x12!.meridian.v1.RestoreRegionRequest\x1a\".meridian.v1.RestoreRegionResponse\">ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$$\n" +
+	"\x0fregion {region}\x12\vincarnation\x12\x04lostBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (

@@ -15,6 +15,7 @@ package meridianv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	descriptorpb "google.golang.org/protobuf/types/descriptorpb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -890,11 +891,215 @@ func (x *Error) GetMetadata() map[string]string {
 	return nil
 }
 
+// The permission that an RPC requires.
+type AccessRule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Allows every authenticated principal. The other fields are then unused.
+	AnyPrincipal bool `protobuf:"varint,1,opt,name=any_principal,json=anyPrincipal,proto3" json:"any_principal,omitempty"`
+	// A permission from docs/reference/permissions.md, such as `manage-streams`.
+	Permission string `protobuf:"bytes,2,opt,name=permission,proto3" json:"permission,omitempty"`
+	// The resource on which the permission is required:
+	//
+	//   - `cluster`: the cluster.
+	//   - `tenant`, `stream`, `group`, `grant`: the resource in the request's field of that name.
+	//   - `rows`: each listed item. Items without the permission are omitted.
+	//   - `owned`: the cluster, unless the caller owns the organisation.
+	//   - `used`: the cluster, unless the caller owns the organisation or can view the tenant.
+	Scope string `protobuf:"bytes,3,opt,name=scope,proto3" json:"scope,omitempty"`
+	// For an audited RPC with the scope `owned`: the path of the request field that names the organisation.
+	Organisation  string `protobuf:"bytes,4,opt,name=organisation,proto3" json:"organisation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccessRule) Reset() {
+	*x = AccessRule{}
+	mi := &file_meridian_v1_common_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessRule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessRule) ProtoMessage() {}
+
+func (x *AccessRule) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_common_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessRule.ProtoReflect.Descriptor instead.
+func (*AccessRule) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_common_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *AccessRule) GetAnyPrincipal() bool {
+	if x != nil {
+		return x.AnyPrincipal
+	}
+	return false
+}
+
+func (x *AccessRule) GetPermission() string {
+	if x != nil {
+		return x.Permission
+	}
+	return ""
+}
+
+func (x *AccessRule) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *AccessRule) GetOrganisation() string {
+	if x != nil {
+		return x.Organisation
+	}
+	return ""
+}
+
+// The audit record of an RPC.
+//
+// A path names a field of the request, such as `budget.name`; `settings.*` names all fields of `settings`. The key of a
+// detail is the name of the field, unless the path is written as `key=path`.
+type AuditRule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Template for the record's `on` field, with paths in braces: `budget {budget.organisation}/{budget.name}`.
+	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	// Paths of the fields that are always recorded in `details`.
+	Details []string `protobuf:"bytes,2,rep,name=details,proto3" json:"details,omitempty"`
+	// Paths of the fields that are recorded only if they are set.
+	DetailsIfSet []string `protobuf:"bytes,3,rep,name=details_if_set,json=detailsIfSet,proto3" json:"details_if_set,omitempty"`
+	// Paths of the fields of which only the length is recorded.
+	Counts []string `protobuf:"bytes,4,rep,name=counts,proto3" json:"counts,omitempty"`
+	// A field of the response. The outcome is UNCHANGED if the field is false or empty.
+	ChangedIf string `protobuf:"bytes,5,opt,name=changed_if,json=changedIf,proto3" json:"changed_if,omitempty"`
+	// A field of the response. The outcome is UNCHANGED if the field is true.
+	UnchangedIf   string `protobuf:"bytes,6,opt,name=unchanged_if,json=unchangedIf,proto3" json:"unchanged_if,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuditRule) Reset() {
+	*x = AuditRule{}
+	mi := &file_meridian_v1_common_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuditRule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuditRule) ProtoMessage() {}
+
+func (x *AuditRule) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_common_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuditRule.ProtoReflect.Descriptor instead.
+func (*AuditRule) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_common_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *AuditRule) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *AuditRule) GetDetails() []string {
+	if x != nil {
+		return x.Details
+	}
+	return nil
+}
+
+func (x *AuditRule) GetDetailsIfSet() []string {
+	if x != nil {
+		return x.DetailsIfSet
+	}
+	return nil
+}
+
+func (x *AuditRule) GetCounts() []string {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+func (x *AuditRule) GetChangedIf() string {
+	if x != nil {
+		return x.ChangedIf
+	}
+	return ""
+}
+
+func (x *AuditRule) GetUnchangedIf() string {
+	if x != nil {
+		return x.UnchangedIf
+	}
+	return ""
+}
+
+var file_meridian_v1_common_proto_extTypes = []protoimpl.ExtensionInfo{
+	{
+		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
+		ExtensionType: (*AccessRule)(nil),
+		Field:         74011,
+		Name:          "meridian.v1.access",
+		Tag:           "bytes,74011,opt,name=access",
+		Filename:      "meridian/v1/common.proto",
+	},
+	{
+		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
+		ExtensionType: (*AuditRule)(nil),
+		Field:         74012,
+		Name:          "meridian.v1.audit",
+		Tag:           "bytes,74012,opt,name=audit",
+		Filename:      "meridian/v1/common.proto",
+	},
+}
+
+// Extension fields to descriptorpb.MethodOptions.
+var (
+	// Required on every RPC of the client listener.
+	//
+	// optional meridian.v1.AccessRule access = 74011;
+	E_Access = &file_meridian_v1_common_proto_extTypes[0]
+	// Required on every RPC that changes anything other than events, positions and leases.
+	//
+	// optional meridian.v1.AuditRule audit = 74012;
+	E_Audit = &file_meridian_v1_common_proto_extTypes[1]
+)
+
 var File_meridian_v1_common_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_common_proto_rawDesc = "" +
 	"\n" +
-	"\x18meridian/v1/common.proto\x12\vmeridian.v1\"B\n" +
+	"\x18meridian/v1/common.proto\x12\vmeridian.v1\x1a google/protobuf/descriptor.proto\"B\n" +
 	"\x06Origin\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\rR\x06region\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\"\xaf\x01\n" +
@@ -961,7 +1166,25 @@ const file_meridian_v1_common_proto_rawDesc = "" +
 	"\bmetadata\x18\x05 \x03(\v2 .meridian.v1.Error.MetadataEntryR\bmetadata\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01BN\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8b\x01\n" +
+	"\n" +
+	"AccessRule\x12#\n" +
+	"\rany_principal\x18\x01 \x01(\bR\fanyPrincipal\x12\x1e\n" +
+	"\n" +
+	"permission\x18\x02 \x01(\tR\n" +
+	"permission\x12\x14\n" +
+	"\x05scope\x18\x03 \x01(\tR\x05scope\x12\"\n" +
+	"\forganisation\x18\x04 \x01(\tR\forganisation\"\xbd\x01\n" +
+	"\tAuditRule\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
+	"\adetails\x18\x02 \x03(\tR\adetails\x12$\n" +
+	"\x0edetails_if_set\x18\x03 \x03(\tR\fdetailsIfSet\x12\x16\n" +
+	"\x06counts\x18\x04 \x03(\tR\x06counts\x12\x1d\n" +
+	"\n" +
+	"changed_if\x18\x05 \x01(\tR\tchangedIf\x12!\n" +
+	"\funchanged_if\x18\x06 \x01(\tR\vunchangedIf:Q\n" +
+	"\x06access\x12\x1e.google.protobuf.MethodOptions\x18\x9b\xc2\x04 \x01(\v2\x17.meridian.v1.AccessRuleR\x06access:N\n" +
+	"\x05audit\x12\x1e.google.protobuf.MethodOptions\x18\x9c\xc2\x04 \x01(\v2\x16.meridian.v1.AuditRuleR\x05auditBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (
@@ -977,22 +1200,25 @@ func file_meridian_v1_common_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_meridian_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_meridian_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_meridian_v1_common_proto_goTypes = []any{
-	(Durability_Level)(0),          // 0: meridian.v1.Durability.Level
-	(StalledTransaction_State)(0),  // 1: meridian.v1.StalledTransaction.State
-	(UnreachedAddress_Listener)(0), // 2: meridian.v1.UnreachedAddress.Listener
-	(*Origin)(nil),                 // 3: meridian.v1.Origin
-	(*PastShards)(nil),             // 4: meridian.v1.PastShards
-	(*PastHolder)(nil),             // 5: meridian.v1.PastHolder
-	(*Lane)(nil),                   // 6: meridian.v1.Lane
-	(*StreamRef)(nil),              // 7: meridian.v1.StreamRef
-	(*Durability)(nil),             // 8: meridian.v1.Durability
-	(*Position)(nil),               // 9: meridian.v1.Position
-	(*StalledTransaction)(nil),     // 10: meridian.v1.StalledTransaction
-	(*UnreachedAddress)(nil),       // 11: meridian.v1.UnreachedAddress
-	(*Error)(nil),                  // 12: meridian.v1.Error
-	nil,                            // 13: meridian.v1.Error.MetadataEntry
+	(Durability_Level)(0),              // 0: meridian.v1.Durability.Level
+	(StalledTransaction_State)(0),      // 1: meridian.v1.StalledTransaction.State
+	(UnreachedAddress_Listener)(0),     // 2: meridian.v1.UnreachedAddress.Listener
+	(*Origin)(nil),                     // 3: meridian.v1.Origin
+	(*PastShards)(nil),                 // 4: meridian.v1.PastShards
+	(*PastHolder)(nil),                 // 5: meridian.v1.PastHolder
+	(*Lane)(nil),                       // 6: meridian.v1.Lane
+	(*StreamRef)(nil),                  // 7: meridian.v1.StreamRef
+	(*Durability)(nil),                 // 8: meridian.v1.Durability
+	(*Position)(nil),                   // 9: meridian.v1.Position
+	(*StalledTransaction)(nil),         // 10: meridian.v1.StalledTransaction
+	(*UnreachedAddress)(nil),           // 11: meridian.v1.UnreachedAddress
+	(*Error)(nil),                      // 12: meridian.v1.Error
+	(*AccessRule)(nil),                 // 13: meridian.v1.AccessRule
+	(*AuditRule)(nil),                  // 14: meridian.v1.AuditRule
+	nil,                                // 15: meridian.v1.Error.MetadataEntry
+	(*descriptorpb.MethodOptions)(nil), // 16: google.protobuf.MethodOptions
 }
 var file_meridian_v1_common_proto_depIdxs = []int32{
 	3,  // 0: meridian.v1.PastShards.origin:type_name -> meridian.v1.Origin
@@ -1004,11 +1230,15 @@ var file_meridian_v1_common_proto_depIdxs = []int32{
 	7,  // 6: meridian.v1.StalledTransaction.stream:type_name -> meridian.v1.StreamRef
 	1,  // 7: meridian.v1.StalledTransaction.state:type_name -> meridian.v1.StalledTransaction.State
 	2,  // 8: meridian.v1.UnreachedAddress.listener:type_name -> meridian.v1.UnreachedAddress.Listener
-	13, // 9: meridian.v1.Error.metadata:type_name -> meridian.v1.Error.MetadataEntry
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
+	15, // 9: meridian.v1.Error.metadata:type_name -> meridian.v1.Error.MetadataEntry
+	16, // 10: meridian.v1.access:extendee -> google.protobuf.MethodOptions
+	16, // 11: meridian.v1.audit:extendee -> google.protobuf.MethodOptions
+	13, // 12: meridian.v1.access:type_name -> meridian.v1.AccessRule
+	14, // 13: meridian.v1.audit:type_name -> meridian.v1.AuditRule
+	14, // [14:14] is the sub-list for method output_type
+	14, // [14:14] is the sub-list for method input_type
+	12, // [12:14] is the sub-list for extension type_name
+	10, // [10:12] is the sub-list for extension extendee
 	0,  // [0:10] is the sub-list for field type_name
 }
 
@@ -1023,14 +1253,15 @@ func file_meridian_v1_common_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_common_proto_rawDesc), len(file_meridian_v1_common_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   11,
-			NumExtensions: 0,
+			NumMessages:   13,
+			NumExtensions: 2,
 			NumServices:   0,
 		},
 		GoTypes:           file_meridian_v1_common_proto_goTypes,
 		DependencyIndexes: file_meridian_v1_common_proto_depIdxs,
 		EnumInfos:         file_meridian_v1_common_proto_enumTypes,
 		MessageInfos:      file_meridian_v1_common_proto_msgTypes,
+		ExtensionInfos:    file_meridian_v1_common_proto_extTypes,
 	}.Build()
 	File_meridian_v1_common_proto = out.File
 	file_meridian_v1_common_proto_goTypes = nil

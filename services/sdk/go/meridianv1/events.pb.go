@@ -2391,15 +2391,15 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\vdeadline_ms\x18\x04 \x01(\x04R\n" +
 	"deadlineMs\"I\n" +
 	"\x14AwaitDurableResponse\x121\n" +
-	"\bposition\x18\x01 \x01(\v2\x15.meridian.v1.PositionR\bposition2\xb7\x04\n" +
-	"\fEventService\x12D\n" +
-	"\aPublish\x12\x1b.meridian.v1.PublishRequest\x1a\x1c.meridian.v1.PublishResponse\x12]\n" +
-	"\x0ePublishBatches\x12\".meridian.v1.PublishBatchesRequest\x1a#.meridian.v1.PublishBatchesResponse(\x010\x01\x12S\n" +
-	"\fInitProducer\x12 .meridian.v1.InitProducerRequest\x1a!.meridian.v1.InitProducerResponse\x12N\n" +
-	"\tSubscribe\x12\x1d.meridian.v1.SubscribeRequest\x1a\x1e.meridian.v1.SubscribeResponse(\x010\x01\x12E\n" +
-	"\x04Read\x12\x1b.meridian.v1.SubscribeStart\x1a\x1e.meridian.v1.SubscribeResponse0\x01\x12A\n" +
-	"\x06Latest\x12\x1a.meridian.v1.LatestRequest\x1a\x1b.meridian.v1.LatestResponse\x12S\n" +
-	"\fAwaitDurable\x12 .meridian.v1.AwaitDurableRequest\x1a!.meridian.v1.AwaitDurableResponseBN\n" +
+	"\bposition\x18\x01 \x01(\v2\x15.meridian.v1.PositionR\bposition2\xc9\x05\n" +
+	"\fEventService\x12[\n" +
+	"\aPublish\x12\x1b.meridian.v1.PublishRequest\x1a\x1c.meridian.v1.PublishResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06stream\x12t\n" +
+	"\x0ePublishBatches\x12\".meridian.v1.PublishBatchesRequest\x1a#.meridian.v1.PublishBatchesResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06stream(\x010\x01\x12[\n" +
+	"\fInitProducer\x12 .meridian.v1.InitProducerRequest\x1a!.meridian.v1.InitProducerResponse\"\x06ڑ$\x02\b\x01\x12e\n" +
+	"\tSubscribe\x12\x1d.meridian.v1.SubscribeRequest\x1a\x1e.meridian.v1.SubscribeResponse\"\x15ڑ$\x11\x12\aconsume\x1a\x06stream(\x010\x01\x12\\\n" +
+	"\x04Read\x12\x1b.meridian.v1.SubscribeStart\x1a\x1e.meridian.v1.SubscribeResponse\"\x15ڑ$\x11\x12\aconsume\x1a\x06stream0\x01\x12X\n" +
+	"\x06Latest\x12\x1a.meridian.v1.LatestRequest\x1a\x1b.meridian.v1.LatestResponse\"\x15ڑ$\x11\x12\aconsume\x1a\x06stream\x12j\n" +
+	"\fAwaitDurable\x12 .meridian.v1.AwaitDurableRequest\x1a!.meridian.v1.AwaitDurableResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06streamBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (

@@ -2228,18 +2228,22 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"GroupScope\x12\x1b\n" +
 	"\x17GROUP_SCOPE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GROUP_SCOPE_REGION\x10\x01\x12\x16\n" +
-	"\x12GROUP_SCOPE_GLOBAL\x10\x022\xfa\x04\n" +
-	"\fGroupService\x12J\n" +
-	"\tHeartbeat\x12\x1d.meridian.v1.HeartbeatRequest\x1a\x1e.meridian.v1.HeartbeatResponse\x12A\n" +
-	"\x06Commit\x12\x1a.meridian.v1.CommitRequest\x1a\x1b.meridian.v1.CommitResponse\x12P\n" +
-	"\vCreateGroup\x12\x1f.meridian.v1.CreateGroupRequest\x1a .meridian.v1.CreateGroupResponse\x12P\n" +
-	"\vUpdateGroup\x12\x1f.meridian.v1.UpdateGroupRequest\x1a .meridian.v1.UpdateGroupResponse\x12G\n" +
-	"\bGetGroup\x12\x1c.meridian.v1.GetGroupRequest\x1a\x1d.meridian.v1.GetGroupResponse\x12M\n" +
+	"\x12GROUP_SCOPE_GLOBAL\x10\x022\x89\b\n" +
+	"\fGroupService\x12`\n" +
+	"\tHeartbeat\x12\x1d.meridian.v1.HeartbeatRequest\x1a\x1e.meridian.v1.HeartbeatResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12W\n" +
+	"\x06Commit\x12\x1a.meridian.v1.CommitRequest\x1a\x1b.meridian.v1.CommitResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12\x9c\x01\n" +
+	"\vCreateGroup\x12\x1f.meridian.v1.CreateGroupRequest\x1a .meridian.v1.CreateGroupResponse\"Jڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$2\n" +
+	"'{stream.tenant}/{stream.stream}@{group}2\aexisted\x12\xaf\x01\n" +
+	"\vUpdateGroup\x12\x1f.meridian.v1.UpdateGroupRequest\x1a .meridian.v1.UpdateGroupResponse\"]ڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$E\n" +
+	"'{stream.tenant}/{stream.stream}@{group}\x12\x05scope\x12\x13deletion_protection\x12Z\n" +
+	"\bGetGroup\x12\x1c.meridian.v1.GetGroupRequest\x1a\x1d.meridian.v1.GetGroupResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12_\n" +
 	"\n" +
-	"ListGroups\x12\x1e.meridian.v1.ListGroupsRequest\x1a\x1f.meridian.v1.ListGroupsResponse\x12M\n" +
+	"ListGroups\x12\x1e.meridian.v1.ListGroupsRequest\x1a\x1f.meridian.v1.ListGroupsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\x99\x01\n" +
 	"\n" +
-	"ResetGroup\x12\x1e.meridian.v1.ResetGroupRequest\x1a\x1f.meridian.v1.ResetGroupResponse\x12P\n" +
-	"\vDeleteGroup\x12\x1f.meridian.v1.DeleteGroupRequest\x1a .meridian.v1.DeleteGroupResponseBN\n" +
+	"ResetGroup\x12\x1e.meridian.v1.ResetGroupRequest\x1a\x1f.meridian.v1.ResetGroupResponse\"Jڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$2\n" +
+	"'{stream.tenant}/{stream.stream}@{group}\x12\adry_run\x12\x93\x01\n" +
+	"\vDeleteGroup\x12\x1f.meridian.v1.DeleteGroupRequest\x1a .meridian.v1.DeleteGroupResponse\"Aڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$)\n" +
+	"'{stream.tenant}/{stream.stream}@{group}BN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (

@@ -1374,6 +1374,272 @@ func (x *QueueCounts) GetDropped() uint64 {
 	return 0
 }
 
+// The settings with which a Kafka share group creates a queue for each stream that it subscribes to.
+type ShareGroupSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the group's queues.
+	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// See `QueueSettings.lease_ms`.
+	LeaseMs uint64 `protobuf:"varint,2,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	// See `QueueSettings.max_tries`.
+	MaxTries      uint32 `protobuf:"varint,3,opt,name=max_tries,json=maxTries,proto3" json:"max_tries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareGroupSettings) Reset() {
+	*x = ShareGroupSettings{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareGroupSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareGroupSettings) ProtoMessage() {}
+
+func (x *ShareGroupSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareGroupSettings.ProtoReflect.Descriptor instead.
+func (*ShareGroupSettings) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ShareGroupSettings) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ShareGroupSettings) GetLeaseMs() uint64 {
+	if x != nil {
+		return x.LeaseMs
+	}
+	return 0
+}
+
+func (x *ShareGroupSettings) GetMaxTries() uint32 {
+	if x != nil {
+		return x.MaxTries
+	}
+	return 0
+}
+
+// Request message for `PutShareGroupSettings`.
+type PutShareGroupSettingsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the tenant. If empty, the principal's default tenant is used.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Replaces the stored settings. If all values are 0, they are deleted. A tenant can store settings for 10,000 groups.
+	Settings      *ShareGroupSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PutShareGroupSettingsRequest) Reset() {
+	*x = PutShareGroupSettingsRequest{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PutShareGroupSettingsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PutShareGroupSettingsRequest) ProtoMessage() {}
+
+func (x *PutShareGroupSettingsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PutShareGroupSettingsRequest.ProtoReflect.Descriptor instead.
+func (*PutShareGroupSettingsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *PutShareGroupSettingsRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *PutShareGroupSettingsRequest) GetSettings() *ShareGroupSettings {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
+// Response message for `PutShareGroupSettings`.
+type PutShareGroupSettingsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the group already had these settings.
+	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PutShareGroupSettingsResponse) Reset() {
+	*x = PutShareGroupSettingsResponse{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PutShareGroupSettingsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PutShareGroupSettingsResponse) ProtoMessage() {}
+
+func (x *PutShareGroupSettingsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PutShareGroupSettingsResponse.ProtoReflect.Descriptor instead.
+func (*PutShareGroupSettingsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *PutShareGroupSettingsResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// Request message for `ListShareGroupSettings`.
+type ListShareGroupSettingsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the tenant. If empty, the principal's default tenant is used.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Lists only the settings of this group. Empty means all groups.
+	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListShareGroupSettingsRequest) Reset() {
+	*x = ListShareGroupSettingsRequest{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListShareGroupSettingsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListShareGroupSettingsRequest) ProtoMessage() {}
+
+func (x *ListShareGroupSettingsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListShareGroupSettingsRequest.ProtoReflect.Descriptor instead.
+func (*ListShareGroupSettingsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ListShareGroupSettingsRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *ListShareGroupSettingsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+// Response message for `ListShareGroupSettings`.
+type ListShareGroupSettingsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Sorted by group.
+	Settings      []*ShareGroupSettings `protobuf:"bytes,1,rep,name=settings,proto3" json:"settings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListShareGroupSettingsResponse) Reset() {
+	*x = ListShareGroupSettingsResponse{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListShareGroupSettingsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListShareGroupSettingsResponse) ProtoMessage() {}
+
+func (x *ListShareGroupSettingsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListShareGroupSettingsResponse.ProtoReflect.Descriptor instead.
+func (*ListShareGroupSettingsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListShareGroupSettingsResponse) GetSettings() []*ShareGroupSettings {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
 var File_meridian_v1_queues_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_queues_proto_rawDesc = "" +
@@ -1489,13 +1755,33 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x04dead\x18\x04 \x01(\x04R\x04dead\x12\x1a\n" +
 	"\bredriven\x18\x05 \x01(\x04R\bredriven\x12\x12\n" +
 	"\x04lost\x18\x06 \x01(\x04R\x04lost\x12\x18\n" +
-	"\adropped\x18\a \x01(\x04R\adropped2\x81\x03\n" +
-	"\fQueueService\x12G\n" +
-	"\bPutQueue\x12\x1c.meridian.v1.PutQueueRequest\x1a\x1d.meridian.v1.PutQueueResponse\x12D\n" +
-	"\aReceive\x12\x1b.meridian.v1.ReceiveRequest\x1a\x1c.meridian.v1.ReceiveResponse\x12A\n" +
-	"\x06Settle\x12\x1a.meridian.v1.SettleRequest\x1a\x1b.meridian.v1.SettleResponse\x12Y\n" +
-	"\x0eGetQueuedEvent\x12\".meridian.v1.GetQueuedEventRequest\x1a#.meridian.v1.GetQueuedEventResponse\x12D\n" +
-	"\aRedrive\x12\x1b.meridian.v1.RedriveRequest\x1a\x1c.meridian.v1.RedriveResponseBN\n" +
+	"\adropped\x18\a \x01(\x04R\adropped\"b\n" +
+	"\x12ShareGroupSettings\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
+	"\blease_ms\x18\x02 \x01(\x04R\aleaseMs\x12\x1b\n" +
+	"\tmax_tries\x18\x03 \x01(\rR\bmaxTries\"s\n" +
+	"\x1cPutShareGroupSettingsRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
+	"\bsettings\x18\x02 \x01(\v2\x1f.meridian.v1.ShareGroupSettingsR\bsettings\"9\n" +
+	"\x1dPutShareGroupSettingsResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"M\n" +
+	"\x1dListShareGroupSettingsRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"]\n" +
+	"\x1eListShareGroupSettingsResponse\x12;\n" +
+	"\bsettings\x18\x01 \x03(\v2\x1f.meridian.v1.ShareGroupSettingsR\bsettings2\xca\a\n" +
+	"\fQueueService\x12\x94\x01\n" +
+	"\bPutQueue\x12\x1c.meridian.v1.PutQueueRequest\x1a\x1d.meridian.v1.PutQueueResponse\"Kڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$3\n" +
+	"'{stream.tenant}/{stream.stream}@{group}\x12\bsettings\x12Z\n" +
+	"\aReceive\x12\x1b.meridian.v1.ReceiveRequest\x1a\x1c.meridian.v1.ReceiveResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12W\n" +
+	"\x06Settle\x12\x1a.meridian.v1.SettleRequest\x1a\x1b.meridian.v1.SettleResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12l\n" +
+	"\x0eGetQueuedEvent\x12\".meridian.v1.GetQueuedEventRequest\x1a#.meridian.v1.GetQueuedEventResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12\x93\x01\n" +
+	"\aRedrive\x12\x1b.meridian.v1.RedriveRequest\x1a\x1c.meridian.v1.RedriveResponse\"Mڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$5\n" +
+	"'{stream.tenant}/{stream.stream}@{group}\x12\n" +
+	"max_events\x12\xe3\x01\n" +
+	"\x15PutShareGroupSettings\x12).meridian.v1.PutShareGroupSettingsRequest\x1a*.meridian.v1.PutShareGroupSettingsResponse\"sڑ$\x11\x12\aconsume\x1a\x06tenant\xe2\x91$Z\n" +
+	"(share group {settings.group} of {tenant}\x12\x11settings.lease_ms\x12\x12settings.max_tries*\achanged\x12\x83\x01\n" +
+	"\x16ListShareGroupSettings\x12*.meridian.v1.ListShareGroupSettingsRequest\x1a+.meridian.v1.ListShareGroupSettingsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rowsBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (
@@ -1511,66 +1797,77 @@ func file_meridian_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_meridian_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_meridian_v1_queues_proto_goTypes = []any{
-	(GetQueuedEventResponse_State)(0), // 0: meridian.v1.GetQueuedEventResponse.State
-	(*QueueSettings)(nil),             // 1: meridian.v1.QueueSettings
-	(*PutQueueRequest)(nil),           // 2: meridian.v1.PutQueueRequest
-	(*PutQueueResponse)(nil),          // 3: meridian.v1.PutQueueResponse
-	(*ReceiveRequest)(nil),            // 4: meridian.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),           // 5: meridian.v1.ReceiveResponse
-	(*LeasedEvent)(nil),               // 6: meridian.v1.LeasedEvent
-	(*SettleRequest)(nil),             // 7: meridian.v1.SettleRequest
-	(*Settlement)(nil),                // 8: meridian.v1.Settlement
-	(*GiveBack)(nil),                  // 9: meridian.v1.GiveBack
-	(*SettleResponse)(nil),            // 10: meridian.v1.SettleResponse
-	(*SettledLease)(nil),              // 11: meridian.v1.SettledLease
-	(*GetQueuedEventRequest)(nil),     // 12: meridian.v1.GetQueuedEventRequest
-	(*GetQueuedEventResponse)(nil),    // 13: meridian.v1.GetQueuedEventResponse
-	(*RedriveRequest)(nil),            // 14: meridian.v1.RedriveRequest
-	(*RedriveResponse)(nil),           // 15: meridian.v1.RedriveResponse
-	(*QueueCounts)(nil),               // 16: meridian.v1.QueueCounts
-	(*StreamRef)(nil),                 // 17: meridian.v1.StreamRef
-	(*Lane)(nil),                      // 18: meridian.v1.Lane
-	(*StalledTransaction)(nil),        // 19: meridian.v1.StalledTransaction
-	(*StoredEvent)(nil),               // 20: meridian.v1.StoredEvent
-	(*Error)(nil),                     // 21: meridian.v1.Error
+	(GetQueuedEventResponse_State)(0),      // 0: meridian.v1.GetQueuedEventResponse.State
+	(*QueueSettings)(nil),                  // 1: meridian.v1.QueueSettings
+	(*PutQueueRequest)(nil),                // 2: meridian.v1.PutQueueRequest
+	(*PutQueueResponse)(nil),               // 3: meridian.v1.PutQueueResponse
+	(*ReceiveRequest)(nil),                 // 4: meridian.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),                // 5: meridian.v1.ReceiveResponse
+	(*LeasedEvent)(nil),                    // 6: meridian.v1.LeasedEvent
+	(*SettleRequest)(nil),                  // 7: meridian.v1.SettleRequest
+	(*Settlement)(nil),                     // 8: meridian.v1.Settlement
+	(*GiveBack)(nil),                       // 9: meridian.v1.GiveBack
+	(*SettleResponse)(nil),                 // 10: meridian.v1.SettleResponse
+	(*SettledLease)(nil),                   // 11: meridian.v1.SettledLease
+	(*GetQueuedEventRequest)(nil),          // 12: meridian.v1.GetQueuedEventRequest
+	(*GetQueuedEventResponse)(nil),         // 13: meridian.v1.GetQueuedEventResponse
+	(*RedriveRequest)(nil),                 // 14: meridian.v1.RedriveRequest
+	(*RedriveResponse)(nil),                // 15: meridian.v1.RedriveResponse
+	(*QueueCounts)(nil),                    // 16: meridian.v1.QueueCounts
+	(*ShareGroupSettings)(nil),             // 17: meridian.v1.ShareGroupSettings
+	(*PutShareGroupSettingsRequest)(nil),   // 18: meridian.v1.PutShareGroupSettingsRequest
+	(*PutShareGroupSettingsResponse)(nil),  // 19: meridian.v1.PutShareGroupSettingsResponse
+	(*ListShareGroupSettingsRequest)(nil),  // 20: meridian.v1.ListShareGroupSettingsRequest
+	(*ListShareGroupSettingsResponse)(nil), // 21: meridian.v1.ListShareGroupSettingsResponse
+	(*StreamRef)(nil),                      // 22: meridian.v1.StreamRef
+	(*Lane)(nil),                           // 23: meridian.v1.Lane
+	(*StalledTransaction)(nil),             // 24: meridian.v1.StalledTransaction
+	(*StoredEvent)(nil),                    // 25: meridian.v1.StoredEvent
+	(*Error)(nil),                          // 26: meridian.v1.Error
 }
 var file_meridian_v1_queues_proto_depIdxs = []int32{
-	17, // 0: meridian.v1.PutQueueRequest.stream:type_name -> meridian.v1.StreamRef
+	22, // 0: meridian.v1.PutQueueRequest.stream:type_name -> meridian.v1.StreamRef
 	1,  // 1: meridian.v1.PutQueueRequest.settings:type_name -> meridian.v1.QueueSettings
 	1,  // 2: meridian.v1.PutQueueResponse.settings:type_name -> meridian.v1.QueueSettings
-	17, // 3: meridian.v1.ReceiveRequest.stream:type_name -> meridian.v1.StreamRef
-	18, // 4: meridian.v1.ReceiveRequest.lanes:type_name -> meridian.v1.Lane
+	22, // 3: meridian.v1.ReceiveRequest.stream:type_name -> meridian.v1.StreamRef
+	23, // 4: meridian.v1.ReceiveRequest.lanes:type_name -> meridian.v1.Lane
 	6,  // 5: meridian.v1.ReceiveResponse.events:type_name -> meridian.v1.LeasedEvent
-	19, // 6: meridian.v1.ReceiveResponse.stalled:type_name -> meridian.v1.StalledTransaction
-	18, // 7: meridian.v1.LeasedEvent.lane:type_name -> meridian.v1.Lane
-	20, // 8: meridian.v1.LeasedEvent.event:type_name -> meridian.v1.StoredEvent
-	17, // 9: meridian.v1.SettleRequest.stream:type_name -> meridian.v1.StreamRef
+	24, // 6: meridian.v1.ReceiveResponse.stalled:type_name -> meridian.v1.StalledTransaction
+	23, // 7: meridian.v1.LeasedEvent.lane:type_name -> meridian.v1.Lane
+	25, // 8: meridian.v1.LeasedEvent.event:type_name -> meridian.v1.StoredEvent
+	22, // 9: meridian.v1.SettleRequest.stream:type_name -> meridian.v1.StreamRef
 	8,  // 10: meridian.v1.SettleRequest.settlements:type_name -> meridian.v1.Settlement
 	9,  // 11: meridian.v1.Settlement.give_back:type_name -> meridian.v1.GiveBack
 	11, // 12: meridian.v1.SettleResponse.leases:type_name -> meridian.v1.SettledLease
-	21, // 13: meridian.v1.SettledLease.error:type_name -> meridian.v1.Error
-	17, // 14: meridian.v1.GetQueuedEventRequest.stream:type_name -> meridian.v1.StreamRef
-	18, // 15: meridian.v1.GetQueuedEventRequest.lane:type_name -> meridian.v1.Lane
+	26, // 13: meridian.v1.SettledLease.error:type_name -> meridian.v1.Error
+	22, // 14: meridian.v1.GetQueuedEventRequest.stream:type_name -> meridian.v1.StreamRef
+	23, // 15: meridian.v1.GetQueuedEventRequest.lane:type_name -> meridian.v1.Lane
 	0,  // 16: meridian.v1.GetQueuedEventResponse.state:type_name -> meridian.v1.GetQueuedEventResponse.State
-	18, // 17: meridian.v1.GetQueuedEventResponse.behind_lane:type_name -> meridian.v1.Lane
-	17, // 18: meridian.v1.RedriveRequest.stream:type_name -> meridian.v1.StreamRef
-	2,  // 19: meridian.v1.QueueService.PutQueue:input_type -> meridian.v1.PutQueueRequest
-	4,  // 20: meridian.v1.QueueService.Receive:input_type -> meridian.v1.ReceiveRequest
-	7,  // 21: meridian.v1.QueueService.Settle:input_type -> meridian.v1.SettleRequest
-	12, // 22: meridian.v1.QueueService.GetQueuedEvent:input_type -> meridian.v1.GetQueuedEventRequest
-	14, // 23: meridian.v1.QueueService.Redrive:input_type -> meridian.v1.RedriveRequest
-	3,  // 24: meridian.v1.QueueService.PutQueue:output_type -> meridian.v1.PutQueueResponse
-	5,  // 25: meridian.v1.QueueService.Receive:output_type -> meridian.v1.ReceiveResponse
-	10, // 26: meridian.v1.QueueService.Settle:output_type -> meridian.v1.SettleResponse
-	13, // 27: meridian.v1.QueueService.GetQueuedEvent:output_type -> meridian.v1.GetQueuedEventResponse
-	15, // 28: meridian.v1.QueueService.Redrive:output_type -> meridian.v1.RedriveResponse
-	24, // [24:29] is the sub-list for method output_type
-	19, // [19:24] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	23, // 17: meridian.v1.GetQueuedEventResponse.behind_lane:type_name -> meridian.v1.Lane
+	22, // 18: meridian.v1.RedriveRequest.stream:type_name -> meridian.v1.StreamRef
+	17, // 19: meridian.v1.PutShareGroupSettingsRequest.settings:type_name -> meridian.v1.ShareGroupSettings
+	17, // 20: meridian.v1.ListShareGroupSettingsResponse.settings:type_name -> meridian.v1.ShareGroupSettings
+	2,  // 21: meridian.v1.QueueService.PutQueue:input_type -> meridian.v1.PutQueueRequest
+	4,  // 22: meridian.v1.QueueService.Receive:input_type -> meridian.v1.ReceiveRequest
+	7,  // 23: meridian.v1.QueueService.Settle:input_type -> meridian.v1.SettleRequest
+	12, // 24: meridian.v1.QueueService.GetQueuedEvent:input_type -> meridian.v1.GetQueuedEventRequest
+	14, // 25: meridian.v1.QueueService.Redrive:input_type -> meridian.v1.RedriveRequest
+	18, // 26: meridian.v1.QueueService.PutShareGroupSettings:input_type -> meridian.v1.PutShareGroupSettingsRequest
+	20, // 27: meridian.v1.QueueService.ListShareGroupSettings:input_type -> meridian.v1.ListShareGroupSettingsRequest
+	3,  // 28: meridian.v1.QueueService.PutQueue:output_type -> meridian.v1.PutQueueResponse
+	5,  // 29: meridian.v1.QueueService.Receive:output_type -> meridian.v1.ReceiveResponse
+	10, // 30: meridian.v1.QueueService.Settle:output_type -> meridian.v1.SettleResponse
+	13, // 31: meridian.v1.QueueService.GetQueuedEvent:output_type -> meridian.v1.GetQueuedEventResponse
+	15, // 32: meridian.v1.QueueService.Redrive:output_type -> meridian.v1.RedriveResponse
+	19, // 33: meridian.v1.QueueService.PutShareGroupSettings:output_type -> meridian.v1.PutShareGroupSettingsResponse
+	21, // 34: meridian.v1.QueueService.ListShareGroupSettings:output_type -> meridian.v1.ListShareGroupSettingsResponse
+	28, // [28:35] is the sub-list for method output_type
+	21, // [21:28] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_queues_proto_init() }
@@ -1595,7 +1892,7 @@ func file_meridian_v1_queues_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_queues_proto_rawDesc), len(file_meridian_v1_queues_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   16,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,11 +21,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	QueueService_PutQueue_FullMethodName       = "/meridian.v1.QueueService/PutQueue"
-	QueueService_Receive_FullMethodName        = "/meridian.v1.QueueService/Receive"
-	QueueService_Settle_FullMethodName         = "/meridian.v1.QueueService/Settle"
-	QueueService_GetQueuedEvent_FullMethodName = "/meridian.v1.QueueService/GetQueuedEvent"
-	QueueService_Redrive_FullMethodName        = "/meridian.v1.QueueService/Redrive"
+	QueueService_PutQueue_FullMethodName               = "/meridian.v1.QueueService/PutQueue"
+	QueueService_Receive_FullMethodName                = "/meridian.v1.QueueService/Receive"
+	QueueService_Settle_FullMethodName                 = "/meridian.v1.QueueService/Settle"
+	QueueService_GetQueuedEvent_FullMethodName         = "/meridian.v1.QueueService/GetQueuedEvent"
+	QueueService_Redrive_FullMethodName                = "/meridian.v1.QueueService/Redrive"
+	QueueService_PutShareGroupSettings_FullMethodName  = "/meridian.v1.QueueService/PutShareGroupSettings"
+	QueueService_ListShareGroupSettings_FullMethodName = "/meridian.v1.QueueService/ListShareGroupSettings"
 )
 
 // QueueServiceClient is the client API for QueueService service.
@@ -50,6 +52,12 @@ type QueueServiceClient interface {
 	GetQueuedEvent(ctx context.Context, in *GetQueuedEventRequest, opts ...grpc.CallOption) (*GetQueuedEventResponse, error)
 	// Moves events from the dead-letter queue back into the queue, so that they are retried.
 	Redrive(ctx context.Context, in *RedriveRequest, opts ...grpc.CallOption) (*RedriveResponse, error)
+	// Stores the settings with which a Kafka share group creates its queues. Existing queues are not changed.
+	//
+	// Requires feature level 13. Fails with CATALOG_REFUSED while any node runs an older release.
+	PutShareGroupSettings(ctx context.Context, in *PutShareGroupSettingsRequest, opts ...grpc.CallOption) (*PutShareGroupSettingsResponse, error)
+	// Lists the stored settings of a tenant's share groups. Any grant in the tenant is sufficient.
+	ListShareGroupSettings(ctx context.Context, in *ListShareGroupSettingsRequest, opts ...grpc.CallOption) (*ListShareGroupSettingsResponse, error)
 }
 
 type queueServiceClient struct {
@@ -110,6 +118,26 @@ func (c *queueServiceClient) Redrive(ctx context.Context, in *RedriveRequest, op
 	return out, nil
 }
 
+func (c *queueServiceClient) PutShareGroupSettings(ctx context.Context, in *PutShareGroupSettingsRequest, opts ...grpc.CallOption) (*PutShareGroupSettingsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PutShareGroupSettingsResponse)
+	err := c.cc.Invoke(ctx, QueueService_PutShareGroupSettings_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *queueServiceClient) ListShareGroupSettings(ctx context.Context, in *ListShareGroupSettingsRequest, opts ...grpc.CallOption) (*ListShareGroupSettingsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListShareGroupSettingsResponse)
+	err := c.cc.Invoke(ctx, QueueService_ListShareGroupSettings_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // QueueServiceServer is the server API for QueueService service.
 // All implementations must embed UnimplementedQueueServiceServer
 // for forward compatibility.
@@ -132,6 +160,12 @@ type QueueServiceServer interface {
 	GetQueuedEvent(context.Context, *GetQueuedEventRequest) (*GetQueuedEventResponse, error)
 	// Moves events from the dead-letter queue back into the queue, so that they are retried.
 	Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error)
+	// Stores the settings with which a Kafka share group creates its queues. Existing queues are not changed.
+	//
+	// Requires feature level 13. Fails with CATALOG_REFUSED while any node runs an older release.
+	PutShareGroupSettings(context.Context, *PutShareGroupSettingsRequest) (*PutShareGroupSettingsResponse, error)
+	// Lists the stored settings of a tenant's share groups. Any grant in the tenant is sufficient.
+	ListShareGroupSettings(context.Context, *ListShareGroupSettingsRequest) (*ListShareGroupSettingsResponse, error)
 	mustEmbedUnimplementedQueueServiceServer()
 }
 
@@ -156,6 +190,12 @@ func (UnimplementedQueueServiceServer) GetQueuedEvent(context.Context, *GetQueue
 }
 func (UnimplementedQueueServiceServer) Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Redrive not implemented")
+}
+func (UnimplementedQueueServiceServer) PutShareGroupSettings(context.Context, *PutShareGroupSettingsRequest) (*PutShareGroupSettingsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PutShareGroupSettings not implemented")
+}
+func (UnimplementedQueueServiceServer) ListShareGroupSettings(context.Context, *ListShareGroupSettingsRequest) (*ListShareGroupSettingsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListShareGroupSettings not implemented")
 }
 func (UnimplementedQueueServiceServer) mustEmbedUnimplementedQueueServiceServer() {}
 func (UnimplementedQueueServiceServer) testEmbeddedByValue()                      {}
@@ -268,6 +308,42 @@ func _QueueService_Redrive_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _QueueService_PutShareGroupSettings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PutShareGroupSettingsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).PutShareGroupSettings(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_PutShareGroupSettings_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).PutShareGroupSettings(ctx, req.(*PutShareGroupSettingsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _QueueService_ListShareGroupSettings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListShareGroupSettingsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).ListShareGroupSettings(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_ListShareGroupSettings_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).ListShareGroupSettings(ctx, req.(*ListShareGroupSettingsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // QueueService_ServiceDesc is the grpc.ServiceDesc for QueueService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -294,6 +370,14 @@ var QueueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Redrive",
 			Handler:    _QueueService_Redrive_Handler,
+		},
+		{
+			MethodName: "PutShareGroupSettings",
+			Handler:    _QueueService_PutShareGroupSettings_Handler,
+		},
+		{
+			MethodName: "ListShareGroupSettings",
+			Handler:    _QueueService_ListShareGroupSettings_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -23,6 +23,62 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Kafka's `cleanup.policy`. Only the Kafka protocol enforces it, and events are never compacted.
+type CleanupPolicy int32
+
+const (
+	CleanupPolicy_CLEANUP_POLICY_UNSPECIFIED CleanupPolicy = 0
+	// The default.
+	CleanupPolicy_CLEANUP_POLICY_DELETE CleanupPolicy = 1
+	// Kafka producers must set a key. Kafka's retention settings have no effect, and DeleteRecords is rejected.
+	CleanupPolicy_CLEANUP_POLICY_COMPACT CleanupPolicy = 2
+	// Kafka producers must set a key.
+	CleanupPolicy_CLEANUP_POLICY_COMPACT_DELETE CleanupPolicy = 3
+)
+
+// Enum value maps for CleanupPolicy.
+var (
+	CleanupPolicy_name = map[int32]string{
+		0: "CLEANUP_POLICY_UNSPECIFIED",
+		1: "CLEANUP_POLICY_DELETE",
+		2: "CLEANUP_POLICY_COMPACT",
+		3: "CLEANUP_POLICY_COMPACT_DELETE",
+	}
+	CleanupPolicy_value = map[string]int32{
+		"CLEANUP_POLICY_UNSPECIFIED":    0,
+		"CLEANUP_POLICY_DELETE":         1,
+		"CLEANUP_POLICY_COMPACT":        2,
+		"CLEANUP_POLICY_COMPACT_DELETE": 3,
+	}
+)
+
+func (x CleanupPolicy) Enum() *CleanupPolicy {
+	p := new(CleanupPolicy)
+	*p = x
+	return p
+}
+
+func (x CleanupPolicy) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CleanupPolicy) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_streams_proto_enumTypes[0].Descriptor()
+}
+
+func (CleanupPolicy) Type() protoreflect.EnumType {
+	return &file_meridian_v1_streams_proto_enumTypes[0]
+}
+
+func (x CleanupPolicy) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CleanupPolicy.Descriptor instead.
+func (CleanupPolicy) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{0}
+}
+
 // A named, partitioned sequence of events that is available in every region.
 type Stream struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -33,9 +89,15 @@ type Stream struct {
 	// Creation time, in milliseconds since the Unix epoch.
 	CreatedAtMs uint64 `protobuf:"varint,4,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
 	// Increases with each update.
-	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	// The `StreamSettings.max_message_bytes` that applies. Unset if the stream has none, or if the node is older than
+	// release 0.3.0.
+	EffectiveMaxMessageBytes *uint64 `protobuf:"varint,6,opt,name=effective_max_message_bytes,json=effectiveMaxMessageBytes,proto3,oneof" json:"effective_max_message_bytes,omitempty"`
+	// The `StreamSettings.cleanup_policy` that applies. A retention limit turns COMPACT into COMPACT_DELETE. Unspecified
+	// if the node is older than release 0.3.0.
+	EffectiveCleanupPolicy CleanupPolicy `protobuf:"varint,7,opt,name=effective_cleanup_policy,json=effectiveCleanupPolicy,proto3,enum=meridian.v1.CleanupPolicy" json:"effective_cleanup_policy,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Stream) Reset() {
@@ -103,6 +165,20 @@ func (x *Stream) GetVersion() uint64 {
 	return 0
 }
 
+func (x *Stream) GetEffectiveMaxMessageBytes() uint64 {
+	if x != nil && x.EffectiveMaxMessageBytes != nil {
+		return *x.EffectiveMaxMessageBytes
+	}
+	return 0
+}
+
+func (x *Stream) GetEffectiveCleanupPolicy() CleanupPolicy {
+	if x != nil {
+		return x.EffectiveCleanupPolicy
+	}
+	return CleanupPolicy_CLEANUP_POLICY_UNSPECIFIED
+}
+
 // The configuration of a stream.
 type StreamSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -123,8 +199,15 @@ type StreamSettings struct {
 	// If true, `DeleteStream` is rejected. Requires feature level 13. If unset in `UpdateStream`, the current value is
 	// preserved. Responses omit the field when it is false.
 	DeletionProtection *bool `protobuf:"varint,10,opt,name=deletion_protection,json=deletionProtection,proto3,oneof" json:"deletion_protection,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Input only. Allows events up to this size, in bytes, instead of 1 MiB. Values above 8 MiB count as 8 MiB. Also
+	// limits the batches of Kafka producers. It is stored as the label `kafka.max.message.bytes`, which applies if this
+	// field is unset. Nodes older than release 0.3.0 ignore the field.
+	MaxMessageBytes *uint64 `protobuf:"varint,11,opt,name=max_message_bytes,json=maxMessageBytes,proto3,oneof" json:"max_message_bytes,omitempty"`
+	// Input only. It is stored as the label `kafka.cleanup.policy`, which applies if this field is unspecified. Nodes
+	// older than release 0.3.0 ignore the field.
+	CleanupPolicy CleanupPolicy `protobuf:"varint,12,opt,name=cleanup_policy,json=cleanupPolicy,proto3,enum=meridian.v1.CleanupPolicy" json:"cleanup_policy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StreamSettings) Reset() {
@@ -204,6 +287,20 @@ func (x *StreamSettings) GetDeletionProtection() bool {
 		return *x.DeletionProtection
 	}
 	return false
+}
+
+func (x *StreamSettings) GetMaxMessageBytes() uint64 {
+	if x != nil && x.MaxMessageBytes != nil {
+		return *x.MaxMessageBytes
+	}
+	return 0
+}
+
+func (x *StreamSettings) GetCleanupPolicy() CleanupPolicy {
+	if x != nil {
+		return x.CleanupPolicy
+	}
+	return CleanupPolicy_CLEANUP_POLICY_UNSPECIFIED
 }
 
 // Overrides a stream's retention in one region. Unset fields inherit the stream's setting.
@@ -1374,13 +1471,16 @@ var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xbb\x01\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xf5\x02\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1b.meridian.v1.StreamSettingsR\bsettings\x12\"\n" +
 	"\rcreated_at_ms\x18\x04 \x01(\x04R\vcreatedAtMs\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x04R\aversion\"\xd5\x04\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\x12B\n" +
+	"\x1beffective_max_message_bytes\x18\x06 \x01(\x04H\x00R\x18effectiveMaxMessageBytes\x88\x01\x01\x12T\n" +
+	"\x18effective_cleanup_policy\x18\a \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\x16effectiveCleanupPolicyB\x1e\n" +
+	"\x1c_effective_max_message_bytes\"\xdf\x05\n" +
 	"\x0eStreamSettings\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -1392,7 +1492,9 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\vmin_regions\x18\x06 \x01(\rR\n" +
 	"minRegions\x124\n" +
 	"\x13deletion_protection\x18\n" +
-	" \x01(\bH\x02R\x12deletionProtection\x88\x01\x01\x1a9\n" +
+	" \x01(\bH\x02R\x12deletionProtection\x88\x01\x01\x12/\n" +
+	"\x11max_message_bytes\x18\v \x01(\x04H\x03R\x0fmaxMessageBytes\x88\x01\x01\x12A\n" +
+	"\x0ecleanup_policy\x18\f \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\rcleanupPolicy\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a`\n" +
@@ -1401,7 +1503,8 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x1c.meridian.v1.RegionRetentionR\x05value:\x028\x01B\x0f\n" +
 	"\r_retention_msB\x12\n" +
 	"\x10_retention_bytesB\x16\n" +
-	"\x14_deletion_protection\"\x8c\x01\n" +
+	"\x14_deletion_protectionB\x14\n" +
+	"\x12_max_message_bytes\"\x8c\x01\n" +
 	"\x0fRegionRetention\x12&\n" +
 	"\fretention_ms\x18\x01 \x01(\x04H\x00R\vretentionMs\x88\x01\x01\x12,\n" +
 	"\x0fretention_bytes\x18\x02 \x01(\x04H\x01R\x0eretentionBytes\x88\x01\x01B\x0f\n" +
@@ -1475,17 +1578,29 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1b\n" +
 	"\tstream_id\x18\x02 \x01(\x04R\bstreamId\x120\n" +
 	"\x06strays\x18\x03 \x03(\v2\x18.meridian.v1.StrayEventsR\x06strays\"\x18\n" +
-	"\x16SettleDeletionResponse2\xae\x05\n" +
-	"\rStreamService\x12S\n" +
-	"\fCreateStream\x12 .meridian.v1.CreateStreamRequest\x1a!.meridian.v1.CreateStreamResponse\x12J\n" +
-	"\tGetStream\x12\x1d.meridian.v1.GetStreamRequest\x1a\x1e.meridian.v1.GetStreamResponse\x12P\n" +
-	"\vListStreams\x12\x1f.meridian.v1.ListStreamsRequest\x1a .meridian.v1.ListStreamsResponse\x12S\n" +
-	"\fUpdateStream\x12 .meridian.v1.UpdateStreamRequest\x1a!.meridian.v1.UpdateStreamResponse\x12S\n" +
-	"\fDeleteStream\x12 .meridian.v1.DeleteStreamRequest\x1a!.meridian.v1.DeleteStreamResponse\x12M\n" +
+	"\x16SettleDeletionResponse*\x89\x01\n" +
+	"\rCleanupPolicy\x12\x1e\n" +
+	"\x1aCLEANUP_POLICY_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15CLEANUP_POLICY_DELETE\x10\x01\x12\x1a\n" +
+	"\x16CLEANUP_POLICY_COMPACT\x10\x02\x12!\n" +
+	"\x1dCLEANUP_POLICY_COMPACT_DELETE\x10\x032\xa4\t\n" +
+	"\rStreamService\x12\xc0\x01\n" +
+	"\fCreateStream\x12 .meridian.v1.CreateStreamRequest\x1a!.meridian.v1.CreateStreamResponse\"kڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$K\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12\x13settings.partitions\x1a\n" +
+	"settings.**\acreated\x12^\n" +
+	"\tGetStream\x12\x1d.meridian.v1.GetStreamRequest\x1a\x1e.meridian.v1.GetStreamResponse\"\x12ڑ$\x0e\x12\x04view\x1a\x06stream\x12b\n" +
+	"\vListStreams\x12\x1f.meridian.v1.ListStreamsRequest\x1a .meridian.v1.ListStreamsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\xb7\x01\n" +
+	"\fUpdateStream\x12 .meridian.v1.UpdateStreamRequest\x1a!.meridian.v1.UpdateStreamResponse\"bڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$B\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12\x13settings.partitions\x1a\n" +
+	"settings.*\x12\x96\x01\n" +
+	"\fDeleteStream\x12 .meridian.v1.DeleteStreamRequest\x1a!.meridian.v1.DeleteStreamResponse\"Aڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$!\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12\x90\x01\n" +
 	"\n" +
-	"TrimStream\x12\x1e.meridian.v1.TrimStreamRequest\x1a\x1f.meridian.v1.TrimStreamResponse\x12V\n" +
-	"\rListDeletions\x12!.meridian.v1.ListDeletionsRequest\x1a\".meridian.v1.ListDeletionsResponse\x12Y\n" +
-	"\x0eSettleDeletion\x12\".meridian.v1.SettleDeletionRequest\x1a#.meridian.v1.SettleDeletionResponseBN\n" +
+	"TrimStream\x12\x1e.meridian.v1.TrimStreamRequest\x1a\x1f.meridian.v1.TrimStreamResponse\"Aڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$!\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12t\n" +
+	"\rListDeletions\x12!.meridian.v1.ListDeletionsRequest\x1a\".meridian.v1.ListDeletionsResponse\"\x1cڑ$\x18\x12\x0emanage-streams\x1a\x06tenant\x12\xaf\x01\n" +
+	"\x0eSettleDeletion\x12\".meridian.v1.SettleDeletionRequest\x1a#.meridian.v1.SettleDeletionResponse\"Tڑ$\x18\x12\x0emanage-streams\x1a\x06tenant\xe2\x91$4\n" +
+	"${tenant}, deleted stream {stream_id}\"\flanes=straysBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (
@@ -1500,81 +1615,85 @@ func file_meridian_v1_streams_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_streams_proto_rawDescData
 }
 
+var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_meridian_v1_streams_proto_goTypes = []any{
-	(*Stream)(nil),                 // 0: meridian.v1.Stream
-	(*StreamSettings)(nil),         // 1: meridian.v1.StreamSettings
-	(*RegionRetention)(nil),        // 2: meridian.v1.RegionRetention
-	(*CreateStreamRequest)(nil),    // 3: meridian.v1.CreateStreamRequest
-	(*CreateStreamResponse)(nil),   // 4: meridian.v1.CreateStreamResponse
-	(*UnheardNode)(nil),            // 5: meridian.v1.UnheardNode
-	(*GetStreamRequest)(nil),       // 6: meridian.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),      // 7: meridian.v1.GetStreamResponse
-	(*ListStreamsRequest)(nil),     // 8: meridian.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),    // 9: meridian.v1.ListStreamsResponse
-	(*UpdateStreamRequest)(nil),    // 10: meridian.v1.UpdateStreamRequest
-	(*UpdateStreamResponse)(nil),   // 11: meridian.v1.UpdateStreamResponse
-	(*DeleteStreamRequest)(nil),    // 12: meridian.v1.DeleteStreamRequest
-	(*DeleteStreamResponse)(nil),   // 13: meridian.v1.DeleteStreamResponse
-	(*TrimStreamRequest)(nil),      // 14: meridian.v1.TrimStreamRequest
-	(*TrimStreamResponse)(nil),     // 15: meridian.v1.TrimStreamResponse
-	(*ListDeletionsRequest)(nil),   // 16: meridian.v1.ListDeletionsRequest
-	(*ListDeletionsResponse)(nil),  // 17: meridian.v1.ListDeletionsResponse
-	(*Deletion)(nil),               // 18: meridian.v1.Deletion
-	(*StrayEvents)(nil),            // 19: meridian.v1.StrayEvents
-	(*SettleDeletionRequest)(nil),  // 20: meridian.v1.SettleDeletionRequest
-	(*SettleDeletionResponse)(nil), // 21: meridian.v1.SettleDeletionResponse
-	nil,                            // 22: meridian.v1.StreamSettings.LabelsEntry
-	nil,                            // 23: meridian.v1.StreamSettings.RegionRetentionEntry
-	(*StreamRef)(nil),              // 24: meridian.v1.StreamRef
-	(*Lane)(nil),                   // 25: meridian.v1.Lane
+	(CleanupPolicy)(0),             // 0: meridian.v1.CleanupPolicy
+	(*Stream)(nil),                 // 1: meridian.v1.Stream
+	(*StreamSettings)(nil),         // 2: meridian.v1.StreamSettings
+	(*RegionRetention)(nil),        // 3: meridian.v1.RegionRetention
+	(*CreateStreamRequest)(nil),    // 4: meridian.v1.CreateStreamRequest
+	(*CreateStreamResponse)(nil),   // 5: meridian.v1.CreateStreamResponse
+	(*UnheardNode)(nil),            // 6: meridian.v1.UnheardNode
+	(*GetStreamRequest)(nil),       // 7: meridian.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),      // 8: meridian.v1.GetStreamResponse
+	(*ListStreamsRequest)(nil),     // 9: meridian.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),    // 10: meridian.v1.ListStreamsResponse
+	(*UpdateStreamRequest)(nil),    // 11: meridian.v1.UpdateStreamRequest
+	(*UpdateStreamResponse)(nil),   // 12: meridian.v1.UpdateStreamResponse
+	(*DeleteStreamRequest)(nil),    // 13: meridian.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 14: meridian.v1.DeleteStreamResponse
+	(*TrimStreamRequest)(nil),      // 15: meridian.v1.TrimStreamRequest
+	(*TrimStreamResponse)(nil),     // 16: meridian.v1.TrimStreamResponse
+	(*ListDeletionsRequest)(nil),   // 17: meridian.v1.ListDeletionsRequest
+	(*ListDeletionsResponse)(nil),  // 18: meridian.v1.ListDeletionsResponse
+	(*Deletion)(nil),               // 19: meridian.v1.Deletion
+	(*StrayEvents)(nil),            // 20: meridian.v1.StrayEvents
+	(*SettleDeletionRequest)(nil),  // 21: meridian.v1.SettleDeletionRequest
+	(*SettleDeletionResponse)(nil), // 22: meridian.v1.SettleDeletionResponse
+	nil,                            // 23: meridian.v1.StreamSettings.LabelsEntry
+	nil,                            // 24: meridian.v1.StreamSettings.RegionRetentionEntry
+	(*StreamRef)(nil),              // 25: meridian.v1.StreamRef
+	(*Lane)(nil),                   // 26: meridian.v1.Lane
 }
 var file_meridian_v1_streams_proto_depIdxs = []int32{
-	24, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
-	1,  // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
-	22, // 2: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
-	23, // 3: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
-	24, // 4: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	1,  // 5: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	0,  // 6: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
-	5,  // 7: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	24, // 8: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	0,  // 9: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
-	0,  // 10: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
-	24, // 11: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	1,  // 12: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	0,  // 13: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
-	24, // 14: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	5,  // 15: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	24, // 16: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	18, // 17: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
-	0,  // 18: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
-	5,  // 19: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
-	19, // 20: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
-	25, // 21: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
-	19, // 22: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
-	2,  // 23: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
-	3,  // 24: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
-	6,  // 25: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
-	8,  // 26: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
-	10, // 27: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
-	12, // 28: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
-	14, // 29: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
-	16, // 30: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
-	20, // 31: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
-	4,  // 32: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
-	7,  // 33: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
-	9,  // 34: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
-	11, // 35: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
-	13, // 36: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
-	15, // 37: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
-	17, // 38: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
-	21, // 39: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
-	32, // [32:40] is the sub-list for method output_type
-	24, // [24:32] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	25, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
+	2,  // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
+	0,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	23, // 3: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
+	24, // 4: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
+	0,  // 5: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	25, // 6: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	2,  // 7: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	1,  // 8: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
+	6,  // 9: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	25, // 10: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	1,  // 11: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
+	1,  // 12: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
+	25, // 13: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	2,  // 14: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	1,  // 15: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
+	25, // 16: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	6,  // 17: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	25, // 18: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	19, // 19: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
+	1,  // 20: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
+	6,  // 21: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
+	20, // 22: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
+	26, // 23: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
+	20, // 24: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
+	3,  // 25: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
+	4,  // 26: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
+	7,  // 27: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
+	9,  // 28: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
+	11, // 29: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
+	13, // 30: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
+	15, // 31: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
+	17, // 32: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
+	21, // 33: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
+	5,  // 34: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
+	8,  // 35: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
+	10, // 36: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
+	12, // 37: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
+	14, // 38: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
+	16, // 39: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
+	18, // 40: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
+	22, // 41: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
+	34, // [34:42] is the sub-list for method output_type
+	26, // [26:34] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_streams_proto_init() }
@@ -1583,6 +1702,7 @@ func file_meridian_v1_streams_proto_init() {
 		return
 	}
 	file_meridian_v1_common_proto_init()
+	file_meridian_v1_streams_proto_msgTypes[0].OneofWrappers = []any{}
 	file_meridian_v1_streams_proto_msgTypes[1].OneofWrappers = []any{}
 	file_meridian_v1_streams_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
@@ -1590,13 +1710,14 @@ func file_meridian_v1_streams_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_streams_proto_rawDesc), len(file_meridian_v1_streams_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_meridian_v1_streams_proto_goTypes,
 		DependencyIndexes: file_meridian_v1_streams_proto_depIdxs,
+		EnumInfos:         file_meridian_v1_streams_proto_enumTypes,
 		MessageInfos:      file_meridian_v1_streams_proto_msgTypes,
 	}.Build()
 	File_meridian_v1_streams_proto = out.File

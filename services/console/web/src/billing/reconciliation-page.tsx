@@ -100,7 +100,7 @@ function Difference({ difference }: { difference: UsageDifference }) {
   const { check, region, tenant, stream, node, windowMs, message, alarm } = difference;
   const place = Object.entries({ check, region, tenant, stream, node })
     .filter(([, name]) => name)
-    .map((pair) => pair.join(' '));
+    .map((pair) => pair.join(': '));
   return (
     <li>
       <p className="row">

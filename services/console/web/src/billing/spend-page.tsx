@@ -31,7 +31,7 @@ type Filters = Record<'month' | 'organisation', string>;
 
 /** Distinguishes a label key from a dimension with the same name. */
 const LABEL_PREFIX = 'label:';
-const nameOf = (by: string) => (by.startsWith(LABEL_PREFIX) ? `label ${by.slice(LABEL_PREFIX.length)}` : by);
+const nameOf = (by: string) => (by.startsWith(LABEL_PREFIX) ? `${by.slice(LABEL_PREFIX.length)} (label)` : by);
 
 /** Shows a month's costs and their breakdown. */
 export function SpendPage() {
@@ -143,7 +143,7 @@ function Totals({
           sealed ? (
             <StatusBadge tone="good">Fully invoiced</StatusBadge>
           ) : (
-            <StatusBadge tone="busy">Includes drafts: may change</StatusBadge>
+            <StatusBadge tone="busy">Includes draft invoices, which may change</StatusBadge>
           )
         }
       >

@@ -14,8 +14,8 @@ pub struct Which {
     /// Invoice or credit note number, such as INV-000001 or CN-000001. You can also give an organisation's name, and
     /// select the invoice with --month.
     invoice: String,
-    /// Month of the invoice if INVOICE is an organisation's name, in UTC: YYYY-MM, `this` or `last`. Default: the
-    /// current month.
+    /// Month of the invoice, in UTC: YYYY-MM, `this` or `last`. Applies only if INVOICE is an organisation's name.
+    /// Default: the current month.
     #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
     month: Option<Month>,
 }

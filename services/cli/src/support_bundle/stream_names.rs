@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use meridian_check::Facts;
 use meridian_connect::target::Target;
-use meridian_sdk::v1::Stream;
+use meridian_sdk::v1::{Link, Stream};
 use meridian_sdk::{Reason, SdkError};
 use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
@@ -53,12 +53,20 @@ impl StreamNames {
     /// Takes the names out of what nodes have said.
     pub fn hide(&self, facts: &mut Facts) {
         let links = facts.world.links.iter_mut().filter_map(|link| link.link.as_mut());
-        links
-            .flat_map(|link| &mut link.faults)
-            .for_each(|fault| fault.message = self.in_text(&fault.message));
+        links.for_each(|link| self.redact_link(link));
         for told in facts.nodes.iter_mut().filter_map(|node| node.told.as_mut().ok()) {
             told.answer.metrics = self.in_metrics(&told.answer.metrics);
             told.answer.log.iter_mut().for_each(|line| line.message = self.in_text(&line.message));
+        }
+    }
+
+    fn redact_link(&self, link: &mut Link) {
+        link.faults.iter_mut().for_each(|fault| fault.message = self.in_text(&fault.message));
+        for transaction in &mut link.transactions {
+            transaction.message = self.in_text(&transaction.message);
+            if let Some(name) = &mut transaction.stream {
+                name.stream = format!("stream-{}", transaction.lane.map_or(0, |lane| lane.stream_id));
+            }
         }
     }
 
@@ -101,7 +109,7 @@ impl StreamNames {
 
 #[cfg(test)]
 mod tests {
-    use meridian_sdk::v1::StreamRef;
+    use meridian_sdk::v1::{Lane, StalledTransaction, StreamRef};
 
     use super::*;
 
@@ -112,6 +120,22 @@ mod tests {
             ..Stream::default()
         };
         StreamNames::of(&[stream(17, "default", "orders"), stream(18, "shop", "orders.eu")])
+    }
+
+    #[test]
+    fn redacts_stalled_transactions() {
+        let link = |name: &str| Link {
+            transactions: vec![StalledTransaction {
+                lane: Some(Lane { stream_id: 17, ..Lane::default() }),
+                stream: Some(StreamRef { tenant: "default".into(), stream: name.into() }),
+                message: format!("the transaction at offset 3 of stream {name}, partition 0"),
+                ..StalledTransaction::default()
+            }],
+            ..Link::default()
+        };
+        let mut redacted = link("orders");
+        names().redact_link(&mut redacted);
+        assert_eq!(redacted, link("stream-17"));
     }
 
     #[test]

@@ -170,7 +170,7 @@ async fn update(args: Update) -> Outcome {
     let admin = args.which.admin()?;
     let Which { stream, group: queue, .. } = &args.which;
     let found = args.which.get(&admin).await?;
-    args.which.check(Kind::Queue, &found, "describe")?;
+    args.which.check(Kind::Queue, &found, "update")?;
     if let Some(scope) = args.scope {
         let answer = admin.set_group_scope(stream, queue, scope.into()).await;
         if near::group(&admin, stream, queue, answer).await? {

@@ -49,6 +49,10 @@ fn two_workers_share_a_queue_and_a_dead_letter_is_tried_anew() {
     let before = queue(&format!("why orders later {place}"));
     assert_eq!(before, "not delivered: the event precedes the queue's start position\n");
     queue("delete orders later");
+    user.does(&format!("group create orders readers {us}"));
+    let error = user.is_refused(&format!("queue update orders readers --lease 5m {us}"));
+    assert!(error.contains("use `meridian group update`"), "{error}");
+    user.does(&format!("group delete orders readers -y {us}"));
 
     std::fs::write(user.0.path().join("handle.sh"), SUPERSTITIOUS).unwrap();
     let work = format!("queue work orders mails --with-metadata {us} -- sh handle.sh");

@@ -102,9 +102,7 @@ impl<'a> Asked<'a> {
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
-                let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
-                let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
-                all.lanes.insert(*lane, notes::kept(Committed { offset, epoch, metadata }));
+                all.lanes.insert(*lane, notes::kept(committed(partition)));
                 partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
             }
         }
@@ -146,12 +144,20 @@ impl<'a> Asked<'a> {
     }
 }
 
+fn committed(partition: &OffsetCommitRequestPartition) -> Committed<'_> {
+    Committed {
+        offset: partition.committed_offset,
+        epoch: partition.committed_leader_epoch,
+        metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
+    }
+}
+
 fn lanes_of(
     (topic, found): (&OffsetCommitRequestTopic, &Result<Topic, ApiError>),
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
         let found = found.as_ref().map_err(refusals::error)?;
-        if partition.committed_metadata.as_ref().is_some_and(|metadata| metadata.len() > notes::BYTES) {
+        if !notes::is_storable(committed(partition)) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
         found.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)

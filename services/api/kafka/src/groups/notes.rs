@@ -10,7 +10,7 @@ use std::str::FromStr;
 use meridian_types::Offset;
 
 /// The longest note that the bus keeps, and the longest metadata that Kafka does.
-pub(super) const BYTES: usize = 4096;
+const BYTES: usize = 4096;
 /// What is said for an epoch where there is none.
 pub(super) const NO_EPOCH: i32 = -1;
 /// Before and behind each of the numbers. No text of a client's begins so.
@@ -34,6 +34,14 @@ pub(super) fn kept(Committed { offset, epoch, metadata }: Committed<'_>) -> (Off
     // Metadata that begins as an epoch does must not be taken for one.
     let with_epoch = (epoch >= 0 || note.starts_with(EPOCH)).then(|| format!("{EPOCH}{epoch}{EPOCH}{note}"));
     (next, with_epoch.filter(|note| note.len() <= BYTES).unwrap_or(note))
+}
+
+/// Whether the commit fits in a note and reads back with the same offset and metadata. A negative offset takes up
+/// part of the note, and metadata that imitates a prefix can be ambiguous.
+pub(super) fn is_storable(committed: Committed<'_>) -> bool {
+    let (next, note) = kept(committed);
+    let decoded = told(next.0, &note);
+    note.len() <= BYTES && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
 }
 
 /// What was committed.
@@ -65,6 +73,17 @@ mod tests {
                 assert_eq!(told(next.0, &note), committed);
             }
         }
+    }
+
+    #[test]
+    fn oversized_and_ambiguous_metadata_is_not_storable() {
+        let storable = |offset, metadata: &str| is_storable(Committed { offset, epoch: 1, metadata });
+        assert!(storable(7, &"x".repeat(BYTES)));
+        assert!(!storable(7, &"x".repeat(BYTES + 1)));
+        assert!(storable(-1, &"x".repeat(BYTES - 4)));
+        assert!(!storable(-1, &"x".repeat(BYTES - 3)));
+        assert!(storable(7, "\0-1\0"));
+        assert!(!storable(0, "\0-1\0"));
     }
 
     #[test]

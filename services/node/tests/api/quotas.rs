@@ -355,3 +355,19 @@ async fn what_a_queue_reads_ahead_is_not_billed() {
     .await;
     assert_eq!([&counted["egress"], &counted["requests"]], ["1024", "4"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idempotent_publish_is_charged_once_after_a_partition_increase() {
+    let node = TestNode::start().await;
+    node.create("orders", 1).await;
+    let producer = Some(v1::Producer { id: node.producer().await, epoch: 0, sequence: 0 });
+    crate::growth::grow(&node, "orders", 8).await;
+    set(&client(&node).admin(), ingress(100)).await;
+    let has_moved = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
+    let key = (0..).map(|n| format!("key{n}")).find(has_moved).unwrap();
+    let mut request = v1::PublishRequest { producer, ..sized("orders", 100 * KIB) };
+    request.events[0].key = Some(Bytes::from(key));
+    node.publish(request).await.unwrap();
+    let error = assert_reason(node.publish(sized("orders", 1)).await, Reason::QuotaExceeded, "over quota");
+    assert!(error.metadata["excess"].parse::<usize>().unwrap() < 101 * KIB, "{error}");
+}

@@ -162,6 +162,12 @@ impl Gateway {
         held: BatchMemory,
         sender: Sender,
     ) -> Result<CheckedBatch, ApiError> {
+        self.admit_publish(stream, &batch)?;
+        self.check_admitted(stream, partition, batch, awaited, held, sender)
+    }
+
+    /// Checks that the stream accepts publishes, and charges the batch to the caller's quotas. Call once per batch.
+    pub(crate) fn admit_publish(&self, stream: &StreamRow, batch: &[u8]) -> Result<(), ApiError> {
         self.check_ready()?;
         // Also where nobody is asked who calls.
         if stream.tenant == TenantId::SYSTEM {
@@ -175,6 +181,19 @@ impl Gateway {
         payer.check_booked()?;
         payer.take(Limit::Ingress, batch.len() as u64);
         payer.take(Limit::Requests, 1);
+        Ok(())
+    }
+
+    /// Validates a batch that has passed [`Self::admit_publish`], without charging it again.
+    pub(crate) fn check_admitted(
+        &self,
+        stream: &StreamRow,
+        partition: Partition,
+        batch: Bytes,
+        awaited: Awaited,
+        held: BatchMemory,
+        sender: Sender,
+    ) -> Result<CheckedBatch, ApiError> {
         let limits = limits_of(self, stream, sender);
         let (accepted, choice) = match sender {
             Sender::Client(choice) => (accept(batch, &limits), choice),

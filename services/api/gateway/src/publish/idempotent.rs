@@ -75,6 +75,7 @@ pub(crate) async fn publish_once(
     awaited: Awaited,
     mut room: BatchMemory,
 ) -> Result<v1::PublishedBatch, ApiError> {
+    gateway.admit_publish(row, &batch)?;
     let of = row.settings.partitions;
     if let Some(Candidate { partition, among }) = candidates.now
         && !candidates.before.is_empty()
@@ -82,7 +83,7 @@ pub(crate) async fn publish_once(
     {
         let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on: false });
         let asked =
-            gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
+            gateway.check_admitted(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
         let mut begun = gateway.queue_in_time(asked).await?;
         match gateway.outcome(&mut begun).await? {
             // It may go on with what its producer sent when the key was elsewhere.
@@ -97,7 +98,7 @@ pub(crate) async fn publish_once(
         }
         let choice = Some(Choice { among, of, goes_on: false });
         let asked =
-            gateway.check_publish(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
+            gateway.check_admitted(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
         match look_up(gateway, asked).await? {
             Lookup::Here(published) => return Ok(published),
             Lookup::Not { is_next, held } => {
@@ -112,7 +113,7 @@ pub(crate) async fn publish_once(
             ApiError::new(Reason::InvalidArgument, message)
         })?;
     let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on });
-    let checked = gateway.check_publish(row, partition, batch, awaited, room, Sender::Client(choice))?;
+    let checked = gateway.check_admitted(row, partition, batch, awaited, room, Sender::Client(choice))?;
     gateway.finish_publish(gateway.queue_in_time(checked).await?).await.map_err(just_grown)
 }
 

@@ -239,7 +239,7 @@ impl Running {
         let run = match Dropped::of(checkpoint) {
             Ok(run) => run,
             Err(what) => {
-                tracing::error!(%shard, seq = %checkpoint.header.seq, what, "this shard replica has stopped because of an error");
+                tracing::error!(%shard, seq = %checkpoint.header.seq, what, "discarded an unreadable checkpoint; this replica cannot catch up until it receives a readable one");
                 self.behind.forget();
                 return false;
             }

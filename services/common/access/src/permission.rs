@@ -21,10 +21,10 @@ macro_rules! words {
         }
 
         impl $name {
-            /// All of them.
+            /// All variants, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// As it is written.
+            /// The name used in storage, in the API and on the command line.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
             }
@@ -50,9 +50,9 @@ macro_rules! words {
 }
 
 words! {
-    /// One thing that a principal may do. The words are stored and sent: they never change.
+    /// An action that a principal may perform. The names are stored and sent to clients, so they must never change.
     Permission("permission") {
-        /// See that streams are there, their settings, and how far their copies are.
+        /// List streams, and view their settings and replication lag.
         View = "view",
         /// Publish events.
         Publish = "publish",
@@ -62,33 +62,33 @@ words! {
         ManageStreams = "manage-streams",
         /// Add, drain and remove nodes, move shards, restore regions.
         Operate = "operate",
-        /// Say who may do what; accounts, keys, tenants.
+        /// Grant and revoke roles, and manage accounts, keys and tenants.
         ManageAccess = "manage-access",
-        /// Read who changed what, and who was refused.
+        /// Read the audit log of changes and denied requests.
         Audit = "audit",
-        /// Organisations, quotas, budgets, prices and invoices; read the stream of usage.
+        /// Manage organisations, quotas, budgets, prices and invoices, and read the usage stream.
         ManageBilling = "manage-billing",
     }
 }
 
 words! {
-    /// A named set of permissions: what is granted. The words are stored and sent: they never change.
+    /// A named set of permissions that can be granted. The names are stored and sent to clients, so they must never change.
     Role("role") {
-        /// Sees.
+        /// Can view streams and their settings, but not their events.
         Viewer = "viewer",
-        /// Sees and publishes.
+        /// Can view streams and publish events.
         Publisher = "publisher",
-        /// Sees and reads.
+        /// Can view streams and consume events.
         Consumer = "consumer",
-        /// Publishes and reads, and makes the streams for it.
+        /// Can manage streams, and publish and consume events.
         Developer = "developer",
-        /// Keeps the cluster running, and reads no events but those of the cluster's own streams.
+        /// Can operate the cluster and read the system streams, but no other events.
         Operator = "operator",
-        /// Sees, and reads the cluster's own streams: audit and usage.
+        /// Can view streams and read the system streams (audit and usage).
         Auditor = "auditor",
-        /// All of it.
+        /// Has every permission.
         Owner = "owner",
-        /// Sees, and bills. On the cluster alone.
+        /// Can view streams and manage billing. This role can be granted only on the whole cluster.
         Billing = "billing",
     }
 }

@@ -108,8 +108,7 @@ async fn find(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
     let all = admin.list_deletions().await?;
     all.into_iter().find(|deletion| id_of(deletion).0 == id).ok_or_else(|| {
         Failure::input(format!(
-            "cannot find a deleted stream with id {id} that has events to recover or discard; see \
-             `meridian stream list --deleted`"
+            "cannot find a deleted stream with id {id} and remaining events; see `meridian stream list --deleted`"
         ))
     })
 }

@@ -228,8 +228,8 @@ fn full_before(region: &str, at_ms: u64) -> String {
     let at = moment::text(at_ms);
     let day = at.split('T').next().unwrap_or_default();
     format!(
-        "at the current growth rate, a disk in region {region} will be full on {day}, before this \
-         retention deletes any events"
+        "a disk in region {region} will be full on {day} at the current growth rate. This retention \
+         deletes no events before that date"
     )
 }
 

@@ -242,8 +242,8 @@ async fn delete(args: Delete) -> Outcome {
         deleted => near::stream(&admin, &args.stream, deleted).await?,
     };
     eprintln!("deleted stream {}", args.stream);
-    let meanwhile = "until then, each listed node still accepts events for the stream and retains them separately (see \
-     `meridian stream list --deleted`)";
+    let meanwhile = "until a node confirms the change, that node still accepts events for the stream and retains them \
+     separately (see `meridian stream list --deleted`)";
     warn_of(&deleted.unheard, meanwhile, &args.target, &admin).await;
     Ok(Exit::Ok)
 }
@@ -287,7 +287,7 @@ async fn create(args: Create) -> Outcome {
     let answer = admin.create(&args.stream, settings).await?;
     warn_of(
         &answer.unheard,
-        "until then, each listed node may reject events for the stream",
+        "until a node confirms the change, that node may reject events for the stream",
         &args.target,
         &admin,
     )
@@ -312,9 +312,9 @@ async fn create(args: Create) -> Outcome {
 fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
     let stream = name.strip_prefix(region)?.strip_prefix('.').filter(|stream| !stream.is_empty())?;
     Some(format!(
-        "stream {name} hides the Kafka topic of the same name, which carries the events that region \
-         {region} publishes to a stream named {stream}. Kafka consumers in other regions will miss those \
-         events. Delete stream {name} and choose a name that does not start with \"{region}.\""
+        "stream {name} hides the Kafka topic of the same name. If region {region} publishes to a stream \
+         named {stream}, Kafka consumers in other regions need that topic and will miss the events. \
+         Delete stream {name} and choose a name that does not start with \"{region}.\""
     ))
 }
 

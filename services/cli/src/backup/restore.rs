@@ -130,7 +130,7 @@ pub async fn run(args: Args) -> Outcome {
             );
         }
         None if plan.terms.begins_metering => {
-            eprintln!("no invoice numbers were restored: numbering restarts at INV-000001");
+            eprintln!("invoice numbering restarts at INV-000001, because no invoice numbers were restored");
         }
         None => {}
     }
@@ -175,15 +175,15 @@ fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restore
     for (group, events) in &groups.repeated {
         let events = human::events(*events);
         eprintln!(
-            "{group} resumes at its earliest unprocessed event, so it will receive {events} that it has \
-             already processed"
+            "{group} will receive {events} a second time, because the group resumes at its earliest \
+             unprocessed event"
         );
     }
     for (queue, letters) in &groups.not_redrivable {
         let letters = human::counted(*letters as u64, "dead letter");
         eprintln!(
-            "{queue} cannot redrive {letters}, because the original events are not in the backup: \
-             republish the events from the dead-letter stream"
+            "{queue}: {letters} cannot be redriven, because the original events are not in the backup. \
+             Republish the events from the dead-letter stream"
         );
     }
     refused.iter().chain(&groups.failed).for_each(|what| eprintln!("meridian: {}", human::plain(what)));
@@ -214,8 +214,8 @@ fn check_kept(plan: &Plan) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::input(format!(
-        "cannot restore the backup: some existing streams have shorter retention than in the backup and \
-         would delete the restored events; nothing was changed. Run these commands first:\n{}",
+        "cannot restore the backup: the retention of some existing streams would delete the restored \
+         events; nothing was changed. Run these commands first:\n{}",
         first.join("\n")
     )))
 }

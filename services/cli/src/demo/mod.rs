@@ -219,7 +219,7 @@ impl Demo {
             if begun.elapsed() > PATIENCE {
                 let held: Vec<_> = held.iter().map(|events| human::count(*events)).collect();
                 let message = format!(
-                    "timed out waiting for mirroring: the regions store {} of {}",
+                    "timed out waiting for mirroring: the regions have stored {} events; expected {} in each",
                     held.join(", "),
                     human::events(total)
                 );

@@ -178,8 +178,8 @@ pub async fn delete(args: Delete, kind: Kind) -> Outcome {
             let who = if found.queue.is_some() { "workers" } else { "members" };
             if asks {
                 question::confirm(&format!(
-                    "delete {kind} {group} of stream {stream}? Its position will be lost, and {who} that \
-                     join later will start over."
+                    "delete {kind} {group} of stream {stream}? Its position will be lost, so new {who} \
+                     will start over."
                 ))?;
             }
         }

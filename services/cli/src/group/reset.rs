@@ -97,7 +97,7 @@ fn confirm(plan: &ResetGroupResponse, whom: &str, stream: &str, yes: bool) -> Re
         return question::heed_no();
     }
     let skipped = human::events(plan.skipped);
-    question::confirm(&format!("{skipped} of stream {stream} will never be delivered to {whom}. Continue?"))
+    question::confirm(&format!("{whom} will permanently skip {skipped} of stream {stream}. Continue?"))
 }
 
 fn told(plan: &ResetGroupResponse, would: bool) -> String {

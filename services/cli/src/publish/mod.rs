@@ -363,7 +363,8 @@ fn report(args: &Args, file: &str, tally: &Tally, took: Duration, end: End) -> O
     }
     if let deleted @ 1.. = tally.deleted() {
         eprintln!(
-            "meridian: stream {} was deleted and recreated during publishing; lost {} sent to the deleted stream",
+            "meridian: stream {} was deleted and recreated during publishing; {} had been sent to the \
+             old stream and cannot be recovered",
             args.stream,
             human::events(deleted)
         );

@@ -55,7 +55,7 @@ impl Progress {
         if holds_back && self.begun.elapsed() >= SILENCE {
             self.holds_back = None;
             self.say(
-                "waiting for an event with the requested field before publishing starts; use \
+                "publishing has not started, because no event so far has the requested field; use \
                  --allow-missing to publish events without the field",
             );
         }

@@ -168,7 +168,7 @@ impl Tally {
         let twice = match self.beyond + self.unknown {
             0 => String::new(),
             twice => {
-                format!("; resuming may duplicate {} that the command had already sent", human::events(twice))
+                format!("; resuming may duplicate {}", human::events(twice))
             }
         };
         match self.through_event {
@@ -362,7 +362,7 @@ mod tests {
         );
         assert_eq!(
             tally.how_to_go_on(),
-            "\nresume with --skip 2; resuming may duplicate 2 events that the command had already sent"
+            "\nresume with --skip 2; resuming may duplicate 2 events"
         );
         assert_eq!(tally.first_failure(), Some(&(4, PublishError::Closed)));
         let summary = tally.summary("s", Duration::from_secs(1));

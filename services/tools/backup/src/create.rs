@@ -27,11 +27,11 @@ const STALLED: &str = "the events are blocked by a transaction whose region is u
  reachable, or after `meridian transaction skip`";
 const OPEN: &str = "the events are blocked by an open transaction; back up again once it has ended";
 /// Why a gap of an earlier backup stays.
-const UNFILLED: &str = "cannot create an incremental backup: events that an earlier backup missed are now available, but adding \
- them would lose events that the cluster has since deleted. Run `meridian backup create --full`, and \
- keep the earlier backups";
+const UNFILLED: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
+ Adding those events would lose other events, which the cluster has since deleted. Run `meridian backup \
+ create --full`, and keep the earlier backups";
 const UNCHECKED: &str =
-    "cannot check whether the events that an earlier backup missed are now available; run the command again";
+    "cannot check whether the events missing from an earlier backup are now available; run the command again";
 
 /// What came of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

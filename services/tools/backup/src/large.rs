@@ -57,8 +57,8 @@ impl<'a> Limit<'a> {
         self.set(self.before.clone()).await.map(drop).map_err(|error| {
             let (tenant, name) = (self.tenant, self.name);
             BackupError::Input(format!(
-                "cannot reset the event size limit of {tenant}/{name}, which the restore raised \
-                 temporarily: {error}. Run `{}`, then run the restore again to resume",
+                "cannot reset the event size limit of {tenant}/{name}: {error}. The restore had raised \
+                 the limit temporarily. Run `{}`, then run the restore again to resume",
                 command(tenant, name, self.before.as_deref())
             ))
         })

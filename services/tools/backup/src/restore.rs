@@ -446,7 +446,7 @@ impl There<'_> {
                 Some([more, ..]) => {
                     let (name, events) = (&region.name, more.events);
                     return Ok(Some(format!(
-                        "region {name} still has {events} events that were deleted in this region"
+                        "{events} events were deleted in this region, but region {name} still stores them"
                     )));
                 }
                 Some([]) => {}
@@ -730,7 +730,7 @@ async fn publish(
     let mut there = stream.held.events.clone();
     let mut back: u64 = there.values().sum();
     let in_part =
-        |why: &str, back: u64| format!("{why}; the stream has the first {back} of {} events", stream.events);
+        |why: &str, back: u64| format!("{why}; only the first {back} of {} events were restored", stream.events);
     let event_bytes = publisher.event_bytes();
     let mut ordered = KeyOrder::new(&publisher);
     let damage = loop {

@@ -98,7 +98,7 @@ fn tell(sink: &str, news: News) {
         News::Recovered => "recovered".to_owned(),
         News::SetAside { records, first, why } => {
             format!(
-                "{} rejected, to be retried on the next run; the first is {first}: {why}",
+                "{} rejected; the next run will retry. First rejected record: {first} ({why})",
                 human::counted(records as u64, "record")
             )
         }

@@ -327,8 +327,8 @@ fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> R
 fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
         advise_strangers(format!(
-            "context {name} was ignored, including its credentials and CA, because you specified the \
-             cluster directly. If the context is for the same cluster, add --context {name}"
+            "ignoring context {name} and its credentials and CA, because you specified the cluster \
+             directly. If the context is for the same cluster, add --context {name}"
         ));
     }
     let retry_for = human::time(options.retry_for);

@@ -229,7 +229,7 @@ impl Findings {
         }
         for (shard, seq, place) in &volume.contents.spoilt {
             let found = format!(
-                "frame {seq} of shard {} was corrupted before it was written to file {} at byte {}",
+                "frame {seq} of shard {} was already corrupt when the node wrote it (file {}, byte {})",
                 names.shard(*shard),
                 place.file,
                 place.at
@@ -278,8 +278,8 @@ impl Findings {
             if let Some(from) = opening.unsure {
                 let why = opening.why.unwrap_or_default();
                 let found = format!("shard {shard} may be missing frames from {from} onwards: {why}");
-                let advice = "The node can start. Before the node leads these shards, it checks with other replicas \
-                 which frames were acknowledged";
+                let advice = "The node can start. It asks other replicas which frames were acknowledged, and only \
+                 then can it lead these shards";
                 self.advise(Verdict::Problem, found, advice, DAMAGE);
             }
         }

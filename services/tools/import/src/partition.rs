@@ -320,8 +320,8 @@ impl PartitionCopy {
                 mixed_from = Some(Offset(number));
                 self.shared.remark(format!(
                     "other clients are publishing to stream {} while {} still receives events. Order \
-                     between the two sources is not preserved, and groups that switch to Meridian later \
-                     receive some events twice",
+                     between the two sources is not preserved. If you switch a group to Meridian from \
+                     now on, the group will receive some events twice",
                     self.stream, self.place
                 ));
             }
@@ -357,8 +357,9 @@ impl PartitionCopy {
         let end = self.shared.kafka.edges(&asked, Edge::End).await?[place];
         if end < from {
             return Err(ImportError::Refused(format!(
-                "{place} ends at offset {}, but was copied up to {}: the topic was recreated, or Kafka \
-                 has lost events. Delete stream {} and import the topic again",
+                "{place} ends at offset {}, but the import has already reached offset {}. Either the \
+                 topic was recreated, or Kafka has lost events. Delete stream {} and import the topic \
+                 again",
                 end.0, from.0, self.stream
             )));
         }

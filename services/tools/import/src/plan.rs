@@ -296,9 +296,10 @@ fn of_share_groups(groups: &[Group]) -> Option<String> {
     let names: Vec<&str> = groups.iter().filter(|of| of.is_share).map(|of| of.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "share groups are not imported, and would receive all events again on Meridian: {}. If a \
-             share group consumes these topics, let it finish in Kafka. Then run `meridian queue create \
-             STREAM GROUP --from end` before you start the group or any publisher on Meridian",
+            "share groups are not imported: {}. On Meridian, these groups would receive all events \
+             again. If a share group consumes these topics, let it finish in Kafka. Then run `meridian \
+             queue create STREAM GROUP --from end` before you start the group or any publisher on \
+             Meridian",
             names.join(", ")
         )
     })

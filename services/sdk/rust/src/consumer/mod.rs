@@ -61,8 +61,8 @@ pub enum ConsumeError {
     },
     /// The position belongs to a different stream, for example because the stream was deleted and recreated.
     #[error(
-        "the position belongs to stream {expected}, but this is stream {found}. Either the cursor is for \
-         another stream, or the stream was deleted and created again. Read from `start`"
+        "the position belongs to stream {expected}, but the requested stream has id {found}. Either the \
+         cursor is for another stream, or the stream was deleted and created again. Read from `start`"
     )]
     OtherStream {
         /// The id of the stream that the position belongs to.

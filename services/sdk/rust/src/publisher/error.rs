@@ -90,8 +90,8 @@ pub enum PublishError {
     /// No event was acknowledged within the timeout. The publisher has stopped, unless it fails over to another region
     /// (see [`Failover`](crate::Failover)).
     #[error(
-        "no acknowledgement for {:.1} s (last error: {last}); {}. The publisher has {} unacknowledged, \
-         {sent} of them sent",
+        "no acknowledgement for {:.1} s (last error: {last}); {}. Unacknowledged: {} ({sent} sent, the \
+         rest still queued)",
         waited.as_secs_f64(),
         fate(*stored),
         counted(*events, "event")

@@ -20,7 +20,7 @@ fn judge_region(facts: &Facts, region: &RegionFacts) -> Finding {
     let finding = |verdict, found| Finding::new(Check::Shards, verdict, found).in_region(&region.name);
     if leaderless > 0 {
         let found = format!(
-            "{} without a leader; such shards cannot accept events",
+            "{} without a leader; a shard needs a leader to accept events",
             human::counted(leaderless, "shard")
         );
         finding(Verdict::Problem, found).measured(leaderless as f64, 1.0, "shards").advise(

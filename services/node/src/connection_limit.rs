@@ -130,8 +130,8 @@ impl Table {
             tracing::warn!(
                 listener = self.listener,
                 limit = self.limit,
-                "the listener is at its connection limit and is closing the connections that have been \
-                 idle longest; check for a client that leaks connections"
+                "the listener is at its connection limit and is closing the longest-idle connections; \
+                 check for a client that leaks connections"
             );
         }
     }

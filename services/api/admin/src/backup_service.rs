@@ -35,8 +35,8 @@ impl Backups {
         let (events, jobs) = (lengths.fold(0, u64::saturating_add), request.jobs.len());
         if events > MAX_DONE_EVENTS || jobs > MAX_JOBS {
             return Err(invalid(format!(
-                "the request has {events} completed events and {jobs} jobs: the limits per request are \
-                 {MAX_DONE_EVENTS} and {MAX_JOBS}"
+                "the request is too large. Completed events: {events} (limit {MAX_DONE_EVENTS}). Jobs: \
+                 {jobs} (limit {MAX_JOBS})"
             )));
         }
         self.0.gateway().check_room(self.0.groups().shard_of_group(&id))?;

@@ -109,8 +109,8 @@ impl Reads {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
-                "readers have stopped waiting for late events from an unreachable origin. If a key moved \
-                 when partitions were added, that key's events may be delivered out of order"
+                "readers have stopped waiting for late events from an unreachable origin. Events may be \
+                 delivered out of order for keys that moved to a new partition"
             );
         }
         OriginEnds::unknown(stream, covers)

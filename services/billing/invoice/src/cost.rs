@@ -142,7 +142,7 @@ fn came_later(account: &Account, month: Month) -> Vec<String> {
         if amount != Amount::ZERO {
             let amount = currency.write(amount);
             told.push(format!(
-                "{name}: {amount} {currency} for {month} was recorded after the month was sealed, and {place}"
+                "{name}: {amount} {currency} of late usage for sealed month {month} {place}"
             ));
         }
     };
@@ -156,7 +156,7 @@ fn came_later(account: &Account, month: Month) -> Vec<String> {
     match past::owed(account, last.next(), |of| of == month) {
         Ok(owed) => owed.into_iter().for_each(|(currency, amount)| tell(currency, amount, place)),
         Err(error) => told.push(format!(
-            "{name}: cannot price the usage recorded after {month} was sealed: {}",
+            "{name}: cannot price the late usage for sealed month {month}: {}",
             error.message
         )),
     }

@@ -112,7 +112,8 @@ fn compare(
     for ((tenant, meter), (log, billed)) in sides {
         let (unit, name) = (meter.unit(), account.name());
         let message = format!(
-            "{meter} in {month}: the log has {log} {unit}, but the invoices of {name} have {billed}; {follows}"
+            "{meter} usage in {month} differs: the log has {log} {unit}, but the invoices of {name} have \
+             {billed}; {follows}"
         );
         found.push(difference(account.books.facts().tenant_label(tenant), message, alarm));
     }

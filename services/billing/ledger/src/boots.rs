@@ -151,8 +151,8 @@ impl Boots {
             {
                 let cause = if restored { "were lost in a restore" } else { "are missing" };
                 let message = format!(
-                    "{} of the usage reports of node {node} (boot {boot}) {cause}, starting at report \
-                     {first}; the egress and requests in those reports are not billed",
+                    "usage reports of node {node} (boot {boot}) {cause}: {} in total, starting at report \
+                     {first}. The egress and requests in those reports are not billed",
                     reports.numbers.missing()
                 );
                 let difference = Difference::alarm(Check::Reports, since, message);
@@ -161,8 +161,7 @@ impl Boots {
             if is_lost {
                 let what = if is_over { "ended without a final report" } else { "has stopped reporting" };
                 let message = format!(
-                    "boot {boot} of node {node} {what}: egress and requests that the node counted after \
-                     {} are not billed",
+                    "boot {boot} of node {node} {what}. That boot's egress and requests after {} are not billed",
                     spelled(reports.through)
                 );
                 tell(Difference {

@@ -56,8 +56,8 @@ pub(crate) fn compare(
             };
             let from = facts.region_label(origin.region);
             let message = format!(
-                "the mirror of partition {partition} of {from} has {} bytes before offset {}, but {from} \
-                 has {} before offset {}: {follows}",
+                "the mirror of partition {partition} differs from its origin, region {from}. The mirror \
+                 has {} bytes before offset {}, but {from} has {} before offset {}; {follows}",
                 copy.bytes, copy.end, own.bytes, own.end
             );
             tell(Difference { stream: Some(*key), alarm, ..Difference::alarm(Check::Regions, at, message) });

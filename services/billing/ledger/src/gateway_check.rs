@@ -149,11 +149,12 @@ impl Round {
         let [excess, lack] = unexplained;
         if excess > 0 {
             alarm(format!(
-                "the log contains {excess} bytes that no gateway counted; they are billed without a principal"
+                "the log contains {excess} bytes that no gateway counted; those bytes are billed without \
+                 a principal"
             ));
         }
         if lack > 0 {
-            alarm(format!("gateways acknowledged {lack} bytes that are not in the log; they are not billed"));
+            alarm(format!("gateways acknowledged {lack} bytes that are not in the log; those bytes are not billed"));
         }
     }
 

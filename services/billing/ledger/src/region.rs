@@ -270,8 +270,8 @@ impl Region {
         let belief = self.present.tell(present);
         let wrong = if belief == Belief::Leapt {
             Some(
-                "the jump is ignored. No window is sealed until the clocks are corrected, or until they \
-                 have kept the new time for a week",
+                "the jump is ignored and sealing of usage windows is paused. Sealing resumes when the \
+                 clocks are corrected, or after a week at the new time",
             )
         } else if self.is_sealed_ahead() && !was_ahead {
             Some("windows were sealed too early, so usage in those windows is recorded as adjustments")

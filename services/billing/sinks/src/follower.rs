@@ -245,8 +245,8 @@ impl<'a, S: Source> Follower<'a, S> {
             }
             error = Some(match self.look().await {
                 Ok(_) => SinkError::Lacking(
-                    "cannot export usage: this region has usage for a tenant or region whose name it has \
-                     not received yet; check `meridian lag`"
+                    "cannot export usage: this region has not received the name of a tenant or region \
+                     that appears in the usage; check `meridian lag`"
                         .to_owned(),
                 ),
                 Err(Stop::Source(error)) => error,
@@ -260,9 +260,9 @@ impl<'a, S: Source> Follower<'a, S> {
             let (origin, end) = (lane.origin, held.end(lane.origin));
             if end < lane.next && self.short.insert(origin) {
                 self.carrier.retry.tell(News::Note(format!(
-                    "the sink has already processed {} usage frames of {origin}, but this region stores \
-                     only {end}. If the missing frames were lost in a restore, compare the receiver's \
-                     totals for that period with `meridian usage`",
+                    "the sink has already processed {} usage frames from origin {origin}, but this \
+                     region stores only {end}. If the missing frames were lost in a restore, compare the \
+                     receiver's totals for that period with `meridian usage`",
                     lane.next
                 )));
             }

@@ -21,7 +21,7 @@ impl SecretAt {
     pub fn read(&self) -> Result<Secret, String> {
         let text = match self {
             Self::Variable(name) => std::env::var(name)
-                .map_err(|_| "the environment variable that secret_variable specifies is not set")?,
+                .map_err(|_| "secret_variable refers to an environment variable that is not set")?,
             Self::File(path) => {
                 let failed = |error: std::io::Error| format!("cannot read secret_file: {error}");
                 let file = File::open(path).map_err(failed)?;

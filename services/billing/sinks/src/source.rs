@@ -115,7 +115,7 @@ impl Source for Client {
 
 fn lacking(origin: Origin, from: Offset, until: Offset) -> SinkError {
     SinkError::Lacking(format!(
-        "this region is missing usage frames {from} to {} of {origin}; retry, or use another region",
+        "this region is missing usage frames {from} to {} from origin {origin}; retry, or use another region",
         until.0.saturating_sub(1)
     ))
 }

@@ -115,7 +115,8 @@ pub enum BatchError {
     },
     /// Extra bytes follow the compressed data.
     #[error(
-        "{bytes} bytes follow the end of the {codec} stream; a batch must contain exactly one compressed stream"
+        "the batch has {bytes} extra bytes after the end of the {codec} stream; a batch must contain \
+         exactly one compressed stream"
     )]
     CompressedTail {
         /// The codec.
@@ -138,7 +139,7 @@ pub enum BatchError {
         fault: RecordFault,
     },
     /// Extra bytes follow the last record.
-    #[error("{bytes} bytes follow the last of the {events} events declared in the header")]
+    #[error("the batch has {bytes} extra bytes after its last event (the header declares {events} events)")]
     RecordsTail {
         /// The number of extra bytes.
         bytes: usize,
@@ -201,7 +202,7 @@ pub enum RecordFault {
         length: i32,
     },
     /// A length extends past the end of the record or batch.
-    #[error("the {field} is {length}, but only {left} bytes are left")]
+    #[error("the {field} declares {length} bytes, but only {left} remain")]
     Beyond {
         /// The name of the field.
         field: &'static str,
@@ -211,7 +212,7 @@ pub enum RecordFault {
         left: usize,
     },
     /// Extra bytes follow the record's last field.
-    #[error("{0} bytes are left after its last field")]
+    #[error("the event has {0} extra bytes after its last field")]
     Tail(usize),
     /// The record has attributes, although Kafka defines none.
     #[error("unknown record attributes {0:#04x}")]

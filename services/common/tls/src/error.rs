@@ -89,7 +89,8 @@ pub enum TlsError {
     },
     /// Nodes without a CA.
     #[error(
-        "nodes authenticate each other with certificates signed by a CA; specify the CA certificate file too"
+        "the CA certificate file is missing; specify that file, because nodes use the CA to authenticate \
+         each other"
     )]
     NoAuthority,
     /// Another node's certificate, or nobody's.

@@ -24,7 +24,8 @@ impl ConnectedNode {
         match Self::of(extensions) {
             Some(node) if node != says => {
                 let message = format!(
-                    "node {says} presented the certificate of node {node}; set `tls.peer_cert` in its node.toml to its own certificate"
+                    "node {says} presented the certificate of node {node}; on node {says}, set \
+                     `tls.peer_cert` in node.toml to the correct certificate"
                 );
                 Err(ApiError::new(Reason::PeerRefused, message))
             }

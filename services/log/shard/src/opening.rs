@@ -81,7 +81,7 @@ impl Opening {
             );
         }
         if let Some(from) = found.doubt {
-            self.doubt(from, "this replica may have lost frames before the node last stopped, and has not caught up since");
+            self.doubt(from, "this replica has not caught up yet, and may have lost frames before the node last stopped");
         }
         if is_past {
             // Whether what is above the mark was committed nobody can say any more, so none of it may reach another region

@@ -382,7 +382,7 @@ impl NodeConfig {
             if !endpoint(peer).is_ok_and(|host| host_is_loopback(&host)) {
                 return Err(self.invalid(
                     "wan",
-                    format!("WAN latency can only be simulated when all nodes run on one machine, but {key} is {peer}"),
+                    format!("cannot simulate WAN latency: all nodes must run on one machine, but {key} is {peer}"),
                 ));
             }
         }

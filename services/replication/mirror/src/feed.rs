@@ -281,7 +281,7 @@ impl Feed {
         if held > mark.seq {
             // Only an origin's leader knows that nobody can have more; any other source is merely behind.
             let (reason, what) = if mark.is_origin_leader {
-                (RefusedReason::OriginShorter, "the origin has committed less than its mirror has stored")
+                (RefusedReason::OriginShorter, "the origin has fewer committed frames than its mirror")
             } else {
                 (RefusedReason::Behind, "this source is behind")
             };

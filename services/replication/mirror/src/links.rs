@@ -203,7 +203,7 @@ pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopySta
         shard,
         seq: progress.applied.next(),
         reason: FaultReason::CopyDamaged,
-        message: "cannot repair this node's damaged mirror: no leader is known to recover the data from".into(),
+        message: "cannot repair this node's damaged mirror: the repair needs data from a leader, and no leader is known".into(),
     });
     CopyState {
         appended: progress.appended,

@@ -269,7 +269,7 @@ pub async fn join_cluster(
                 "all founders are connected: waiting for node {lowest} to bootstrap the cluster"
             )),
             (Met::All(_), None) if !has_listened => Some(
-                "listening for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
+                "checking for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
                     .to_owned(),
             ),
             (Met::All(disks), None) => {
@@ -556,8 +556,8 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), FoundingErro
         all.collect::<Vec<_>>().join(", ")
     };
     Err(FoundingError::NotThisNode(format!(
-        "cluster.regions differs from the regions that the cluster was bootstrapped with: the cluster \
-         has {}, but this file has {}; change the file to match",
+        "cluster.regions differs from the cluster's regions: the cluster was bootstrapped with {}, but \
+         this file has {}; change the file to match",
         list(&founded),
         list(&configured)
     )))

@@ -69,8 +69,8 @@ pub async fn keep_restored(
         if let Err(why) = done
             && why != said
         {
-            tracing::warn!(%region, why, "the region or some of its shards have no leader until the automatic restore after a disk \
-             replacement succeeds; retrying the restore");
+            tracing::warn!(%region, why, "retrying the automatic restore that follows a disk replacement; until it succeeds, the \
+             region or some of its shards have no leader");
             said = why;
         }
     }

@@ -146,8 +146,8 @@ impl Admin {
             };
             if Instant::now() >= deadline {
                 let message = format!(
-                    "cannot trim beyond the end: the cursor is at offset {next} of lane {lane}, but in \
-                     region {} the lane ends at {}",
+                    "cannot trim beyond the end of lane {lane}: the cursor is at offset {next}, but the \
+                     lane in region {} ends at {}",
                     self.me().region,
                     end(lane)
                 );

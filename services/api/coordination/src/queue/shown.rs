@@ -98,7 +98,8 @@ impl Queue {
         if let Some(loss) = self.loss(place) {
             let reason = match loss {
                 Loss::Certain => {
-                    "retention, a trim or a skipped transaction removed the event before a worker processed it"
+                    "the event was removed by retention, a trim or a skipped transaction before a worker \
+                     processed it"
                 }
                 Loss::Possible => {
                     "retention or a trim deleted unprocessed events near this offset; the queue no \

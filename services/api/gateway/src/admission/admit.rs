@@ -282,8 +282,8 @@ fn how_made(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String 
         let stream = name.as_str().strip_prefix(*region).and_then(|rest| rest.strip_prefix('.'));
         if let Some(stream) = stream.filter(|stream| !stream.is_empty()) {
             return format!(
-                "{name} is the Kafka topic name for the events that region {region} publishes to a stream \
-                 named {stream}. Use the stream name {stream} instead"
+                "{name} is a Kafka topic name, not a stream name; use the stream name {stream} instead. \
+                 The topic shows only the events that region {region} publishes to that stream"
             );
         }
     }
@@ -332,7 +332,7 @@ mod tests {
             |name: &str| how_made(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"]);
         let topic = remedy("eu.orders");
         assert!(topic.contains("Kafka topic") && topic.contains("region eu"), "{topic}");
-        assert!(topic.contains("Use the stream name orders") && !topic.contains("create"), "{topic}");
+        assert!(topic.contains("use the stream name orders") && !topic.contains("create"), "{topic}");
         for name in ["orders", "eu", "europe.orders"] {
             assert!(remedy(name).contains("meridian stream create"), "{name}");
         }

@@ -57,8 +57,8 @@ impl Gateway {
             None if needs_of(path) == Some(Needs::Name) => Ok(self.on_behalf_of(Caller::Nobody)),
             None => Err(ApiError::new(
                 Reason::Unauthenticated,
-                "the node that forwarded this request did not identify the principal; set \
-                 `auth.required` on all nodes of the cluster",
+                "the forwarding node did not identify the principal of this request; set `auth.required` \
+                 on all nodes of the cluster",
             )),
         }
     }

@@ -63,8 +63,7 @@ impl Gateway {
         let count = regions.len().max(1);
         if asked as usize > count {
             let message = format!(
-                "cannot store events in {asked} regions: the number of regions with nodes is only \
-                 {count}; request at most {count}"
+                "cannot store events in {asked} regions: too few regions have nodes; request at most {count}"
             );
             return Err(refused(Reason::DurabilityUnavailable, message).with("limit", count));
         }

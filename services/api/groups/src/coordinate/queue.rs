@@ -73,9 +73,9 @@ impl Asked<'_> {
         let (stream, queue, dead_letters) = (&self.stream, &self.id.name, settings.dead_letters);
         let tenant = row.and_then(|row| catalog.tenant(row.tenant)).map_or("?", |row| row.name.as_str());
         let message = format!(
-            "cannot create queue {queue}: its dead letters in {dead_letters} would be visible to a \
-             principal without read access to {stream}. Use another queue name, or run `meridian queue \
-             create {stream} {queue} --tenant {tenant} --dead-letters STREAM`"
+            "cannot create queue {queue}: a principal that cannot read stream {stream} could read the \
+             queue's dead letters in stream {dead_letters}. Use another queue name, or run `meridian \
+             queue create {stream} {queue} --tenant {tenant} --dead-letters STREAM`"
         );
         Err(ApiError::new(Reason::PermissionDenied, message))
     }

@@ -190,7 +190,7 @@ impl Desk {
             self.give_back(delayed, AGAIN)?;
         }
         if !gone.is_empty() {
-            tracing::warn!(queue = %self.id.name, events = gone.len(), "a queue lost events: the events were deleted from the stream before a worker processed them");
+            tracing::warn!(queue = %self.id.name, events = gone.len(), "a queue lost events: the stream deleted them before a worker processed them");
             self.change(|work, _| {
                 gone.into_iter().for_each(|(place, number)| work.queue.give_up(place, number));
             })?;

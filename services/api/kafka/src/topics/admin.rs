@@ -141,7 +141,8 @@ fn wanted(asked: &CreatableTopic, world: &World) -> Result<v1::StreamSettings, R
         }
         _ if !asked.assignments.is_empty() => {
             let message =
-                "with an explicit assignment, the partition count and the replication factor must both be -1";
+                "the partition count and the replication factor must both be -1 when the request has an \
+                 explicit assignment";
             return Err(Refused::new(ResponseError::InvalidRequest, message));
         }
         (_, replicas) if replicas == 0 || replicas < -1 => {

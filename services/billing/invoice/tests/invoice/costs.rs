@@ -44,7 +44,7 @@ fn what_came_after_a_seal_is_named_with_its_amount() {
     world.on("01-09").requests(SHOP, 100).seal(1, "01");
     assert_eq!(ask(&world, "01", "").unwrap().left_out, [""; 0]);
     let answer = ask(world.on("01-10").requests(SHOP, 25), "01", "").unwrap();
-    let said = "acme: 0.25 USD for 2026-01 was recorded after the month was sealed, and";
+    let said = "acme: 0.25 USD of late usage for sealed month 2026-01";
     assert_eq!(rows(&answer), "acme=1.00");
     assert_eq!(answer.left_out, [format!("{said} will be billed on the next invoice")]);
     world.on("03-01").seal(1, "02");

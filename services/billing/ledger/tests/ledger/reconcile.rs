@@ -126,7 +126,7 @@ fn a_number_that_stays_missing_is_an_alarm_until_it_comes() {
         only(
             &ledger,
             "reports",
-            "2 of the usage reports of node 1 (boot 1) are missing, starting at report 2"
+            "usage reports of node 1 (boot 1) are missing: 2 in total, starting at report 2"
         )
         .alarm
     );
@@ -155,7 +155,7 @@ fn a_copy_has_the_bytes_of_its_origin() {
         ledger.write(US, [readings(US, MARCH, &[lane(1, 5, 500, 0)])]);
         ledger.write(EU, [readings(US, MARCH, &[lane(1, end, bytes, 0)])]);
         let difference =
-            only(&ledger, "regions", &format!("of us has {bytes} bytes before offset {end}, but us has 500"));
+            only(&ledger, "regions", &format!("us. The mirror has {bytes} bytes before offset {end}, but us has 500"));
         assert!(difference.alarm && difference.region == "eu" && difference.stream == "orders");
     }
 }

@@ -63,8 +63,8 @@ impl UsageMeter {
         for batch in &batches {
             if batch.base > next {
                 let message = format!(
-                    "cannot compute invoices: this region is missing usage frames {next} to {} of {}; \
-                     send the request to another region",
+                    "cannot compute invoices: this region is missing usage frames {next} to {} from \
+                     origin {}; send the request to another region",
                     batch.base.0 - 1,
                     self.catalog().state().origin_name(lane.origin)
                 );
@@ -120,8 +120,8 @@ impl UsageMeter {
 
     fn short_of_cut(&self, origin: Origin, held: Offset, wanted: Offset) -> ApiError {
         let message = format!(
-            "cannot compute the invoice yet: it needs {wanted} usage frames of {}, but region {} has \
-             only {held}. Try again, or send the request to the region that sealed the invoice",
+            "cannot compute the invoice yet: it needs {wanted} usage frames from origin {}, but region \
+             {} has only {held}. Try again, or send the request to the region that sealed the invoice",
             self.catalog().state().origin_name(origin),
             self.me().region
         );

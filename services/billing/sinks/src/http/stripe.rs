@@ -47,7 +47,7 @@ pub(super) fn fit(mapping: &Mapping, record: &Record, now: Timestamp) -> Fit {
             rfc3339(used.from)
         )),
         Ok(used) if convert(mapping, used).0.saturating_abs() > LARGEST * PARTS => Fit::No(format!(
-            "{} {} exceed Stripe's maximum value; bill them manually",
+            "a quantity of {} {} exceeds Stripe's maximum value; bill this usage manually",
             used.quantity,
             used.meter.unit()
         )),

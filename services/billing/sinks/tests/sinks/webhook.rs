@@ -96,7 +96,7 @@ async fn a_run_outlasts_the_cluster_and_waits_for_names() {
         until("it says so", || rig.said().contains("no node answers")).await;
         stream.is_away.set(false);
         stream.window(US, 0, &[(14, 5)]);
-        until("it says so", || rig.said().contains("name it has not received yet")).await;
+        until("it says so", || rig.said().contains("has not received the name")).await;
         stream.tenant(14, "new");
         until("it goes on", || rig.news.borrow().last() == Some(&News::Recovered) && hook.count() == 1).await;
     };

@@ -156,9 +156,9 @@ impl Catalog {
             return Err(refuse(
                 Code::RegionHealthy,
                 format!(
-                    "region {} does not need a restore: {left} of the {} voters remain, which is a \
-                     majority (counted for the region or for one shard). Start the remaining nodes, or \
-                     replace the lost nodes one at a time",
+                    "region {} does not need a restore: it still has {left} of {} voters, which is a \
+                     majority. Start the remaining nodes, or replace the lost nodes one at a time. \
+                     Voters are counted for the region or for one shard",
                     region.name,
                     voted.len()
                 ),

@@ -110,7 +110,7 @@ impl Placement {
                 refuse(
                     Code::NoRoom,
                     format!(
-                        "shard {shard} has {}, but without node {node} {}; add a node first",
+                        "shard {shard} has {}, but without node {node}, {}; add a node first",
                         counted(row.members.len(), "replica"),
                         there_are(others, "active node")
                     ),
@@ -132,7 +132,8 @@ impl Placement {
             return Err(refuse(
                 Code::NoRoom,
                 format!(
-                    "{replicas} replicas need as many active nodes, but {}; add nodes first",
+                    "a replica count of {replicas} requires at least {replicas} active nodes, but {}; \
+                     add nodes first",
                     there_are(active, "active node")
                 ),
             ));

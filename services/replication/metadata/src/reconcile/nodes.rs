@@ -76,9 +76,9 @@ pub fn check_removal(
     Err(Refusal::new(
         RefusalCode::InUse,
         format!(
-            "node {node} stores {} from before the region was restored, and this data is not yet placed \
-             on other nodes. Keep the node running, drain it and wait. If the node is lost, replace it, \
-             or remove it after it has been down for placement.grace",
+            "node {node} still stores {} from before the region was restored. Keep the node running, \
+             drain it, and wait until this data is placed on other nodes. If the node is lost, replace \
+             it, or remove it after it has been down for placement.grace",
             counted(unplaced, "shard")
         ),
     ))

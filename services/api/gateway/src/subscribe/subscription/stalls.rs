@@ -72,7 +72,7 @@ pub fn describe_transaction(
         }
     };
     let message = format!(
-        "the transaction at offset {first} of stream {name}, partition {} from {origin}, {effect}",
+        "stream {name}, partition {} from {origin}: the transaction at offset {first} {effect}",
         lane.partition
     );
     v1::StalledTransaction {

@@ -262,7 +262,7 @@ impl AccessApi {
             }
             let message = format!(
                 "cannot create this grant: node {} is too old to support home tenants. The grant would \
-                 break the clients of {principal} that do not specify a tenant. Upgrade the node, or ask \
+                 break clients that connect as {principal} without a tenant. Upgrade the node, or ask \
                  a cluster owner to create the grant",
                 node.id
             );

@@ -83,7 +83,7 @@ impl Billing {
         let row = state.billing().card(&card.name);
         let row = row.ok_or_else(|| {
             again(&format!(
-                "rate card {} was deleted by another request while this request was running",
+                "rate card {} was deleted by a concurrent request",
                 card.name
             ))
         })?;

@@ -23,7 +23,7 @@ impl Billing {
         let row = state.billing().organisation(&name);
         let row = row.ok_or_else(|| {
             again(&format!(
-                "organisation {name} was deleted by another request while this request was running"
+                "organisation {name} was deleted by a concurrent request"
             ))
         })?;
         let organisation = Some(v1::Organisation::clone(&row.organisation));

@@ -43,6 +43,10 @@ impl Guest {
             self.0.looks.stream(lane.stream)?;
             reads.check_ready()?;
             let shard = reads.shard_of(lane).ok_or_else(|| reads.not_ready())?;
+            if request.with_producers && lane.origin == reads.host().home() {
+                // A batch is acknowledged before it is indexed, so wait for the leader's index.
+                reads.confirmed(lane.stream, BTreeSet::from([shard])).await?;
+            }
             let here = |_| lane_index_here(reads, lane, request);
             let there = |node, _| async move {
                 Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))

@@ -98,6 +98,7 @@ fn what_a_region_takes_that_has_no_word_of_it_is_kept_until_somebody_decides() {
         let left = deletions(&world, "us");
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
-    let _ =
-        world.cli(&["stream", "forget", &id, "--region", "us"]).failed_saying(&["cannot find a deleted stream with id"]);
+    let _ = world
+        .cli(&["stream", "forget", &id, "--region", "us"])
+        .failed_saying(&["cannot find a deleted stream with id"]);
 }

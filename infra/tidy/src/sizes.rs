@@ -20,7 +20,9 @@ pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Breach> {
     }
     let mut messages = Vec::new();
     if lines > MAX_CRATE_LINES {
-        messages.push(format!("{lines} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"));
+        messages.push(format!(
+            "{lines} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"
+        ));
     }
     for (name, paths) in impl_files.iter().filter(|(_, paths)| paths.len() > MAX_IMPL_FILES) {
         messages.push(format!(

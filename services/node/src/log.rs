@@ -46,7 +46,10 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     };
     begun.map_err(|error| LogError::Twice(error.to_string()))?;
     for target in unknown {
-        tracing::warn!("log.level contains the unknown log target {target:?}; known targets: {}", known_parts());
+        tracing::warn!(
+            "log.level contains the unknown log target {target:?}; known targets: {}",
+            known_parts()
+        );
     }
     Ok(())
 }

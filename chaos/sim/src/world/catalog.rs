@@ -3,39 +3,21 @@
 
 use bytes::Bytes;
 use meridian_metadata::catalog::{
-    Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, Outcome, RegionRow, RequestId,
+    Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, Outcome, RegionRow, RequestId,
 };
-use meridian_types::{NodeId, RegionId, RegionName, ShardId, Timestamp};
+use meridian_types::{NodeId, RegionName, ShardId, Timestamp};
 use uuid::Uuid;
 
+use super::catalog_rows::{node_row, region_id};
 use super::{At, Event, World, restore};
 use crate::check::Law;
-use crate::node::{CLUSTER, disk_uuid};
+use crate::node::CLUSTER;
 
 /// The entries, and what they add up to.
 #[derive(Default)]
 pub struct CatalogLog {
     pub log: Vec<Bytes>,
     pub state: Catalog,
-}
-
-/// A region's number.
-pub fn region_id(region: usize) -> RegionId {
-    RegionId(region as u16 + 1)
-}
-
-/// A node's row.
-pub fn node_row(id: NodeId, region: usize) -> NodeRow {
-    NodeRow {
-        id,
-        region: region_id(region),
-        disk: disk_uuid(id),
-        peer_address: format!("n{id}:1"),
-        client_address: format!("n{id}:2"),
-        max_feature_level: MAX_FEATURE_LEVEL,
-        added: false,
-        replaces: None,
-    }
 }
 
 impl World {

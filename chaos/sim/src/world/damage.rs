@@ -181,7 +181,7 @@ pub(super) fn look_for_repairs(world: &mut World, at: At) {
 fn repair_sources(world: &World, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
     let Some(node) = world.nodes.get(&id) else { return VecDeque::new() };
     let voters = node.placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
-    let origin = |region: usize| super::catalog::region_id(region) == shard.origin.region;
+    let origin = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
     let mut others: Vec<&Node> = world.nodes.values().filter(|other| other.id != id).collect();
     others.sort_by_key(|other| {
         let is_here = other.region == node.region;

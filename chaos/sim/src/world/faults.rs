@@ -6,7 +6,7 @@ use meridian_shard::Home;
 use meridian_types::NodeId;
 use rand::RngExt as _;
 
-use super::catalog::node_row;
+use super::catalog_rows::node_row;
 use super::placement::join;
 use super::{Event, World, damage, restore};
 use crate::node::Node;

@@ -12,7 +12,7 @@ use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Origin, ShardId};
 
-use super::catalog::region_id;
+use super::catalog_rows::region_id;
 use super::{At, Event, Reply, World, names, skipping};
 use crate::check::Law;
 use crate::node::Session;

@@ -5,6 +5,7 @@
 //! sooner or later.
 
 mod catalog;
+mod catalog_rows;
 mod clients;
 mod crashes;
 mod damage;

@@ -7,7 +7,7 @@ use meridian_metadata::catalog::{Change, Outcome, Past as Left, RestoreRegion};
 use meridian_types::{NodeId, Origin, Seq, ShardId, ShardNo};
 use rand::RngExt as _;
 
-use super::catalog::{node_row, region_id};
+use super::catalog_rows::{node_row, region_id};
 use super::{Event, World, damage};
 use crate::check::Law;
 use crate::host::Host;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::Resource;
 use meridian_coordination::stored::{GroupId, committed_ms, groups_named, groups_of, read_group};
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{
     Cursor, Partition, Principal, ShardId, StreamId, StreamName, TenantId, Timestamp, shard_of_group,

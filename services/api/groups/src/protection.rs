@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_coordination::stored::{GroupId, groups_of, read_group};
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::{ApiError, Reason, v1};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{Permission, Resource};
 use meridian_coordination::queue_settings::{
     check_lease, complete, millis, old_dead_letters, usual_dead_letters,
 };
 use meridian_coordination::stored::GroupId;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};

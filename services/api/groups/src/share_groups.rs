@@ -1,8 +1,8 @@
 //! Serves the RPCs that store and list the settings of Kafka share groups.
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_coordination::queue_settings::{check_lease, check_tries};
 use meridian_gateway::Gateway;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Change, Outcome};
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};

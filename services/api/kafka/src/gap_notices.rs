@@ -98,7 +98,9 @@ impl GapNotices {
                 State::Skipped => "the consumer is about to miss a transaction whose outcome is unknown",
                 // It is about to read those events, so it is not told later either.
                 State::Committed if from <= first => continue,
-                State::Committed => "a skipped transaction was later committed, so the consumer may have missed its events",
+                State::Committed => {
+                    "a skipped transaction was later committed, so the consumer may have missed its events"
+                }
             };
             is_new = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_coordination::stored::GroupId;
 use meridian_groups::group_service::unexpected;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::timeout;

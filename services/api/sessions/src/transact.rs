@@ -1,8 +1,8 @@
 //! Passes on what a guest wants of its transactions, if it may: it is to publish to their lanes, and consume as their groups.
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::Resource;
 use meridian_coordination::transactions::ID_BYTES;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{StreamId, StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::transaction_request::{Add, Ask};

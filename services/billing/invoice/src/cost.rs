@@ -141,9 +141,7 @@ fn came_later(account: &Account, month: Month) -> Vec<String> {
     let mut tell = |currency: Currency, amount: Amount, place: &str| {
         if amount != Amount::ZERO {
             let amount = currency.write(amount);
-            told.push(format!(
-                "{name}: {amount} {currency} of late usage for sealed month {month} {place}"
-            ));
+            told.push(format!("{name}: {amount} {currency} of late usage for sealed month {month} {place}"));
         }
     };
     for later in account.invoices().filter(|invoice| invoice.month > month.to_string()) {
@@ -155,10 +153,8 @@ fn came_later(account: &Account, month: Month) -> Vec<String> {
         if account.is_deleted() { "will never be billed" } else { "will be billed on the next invoice" };
     match past::owed(account, last.next(), |of| of == month) {
         Ok(owed) => owed.into_iter().for_each(|(currency, amount)| tell(currency, amount, place)),
-        Err(error) => told.push(format!(
-            "{name}: cannot price the late usage for sealed month {month}: {}",
-            error.message
-        )),
+        Err(error) => told
+            .push(format!("{name}: cannot price the late usage for sealed month {month}: {}", error.message)),
     }
     told
 }

@@ -95,7 +95,9 @@ pub fn is_due(books: &Books, organisation_id: u64, month: Month) -> Result<(), A
     let Some((earlier, unrated)) = Past::before(&account, month)?.open.into_iter().next() else {
         return Ok(());
     };
-    let but = unrated.map(|error| format!(", and that month cannot be priced ({})", error.message)).unwrap_or_default();
+    let but = unrated
+        .map(|error| format!(", and that month cannot be priced ({})", error.message))
+        .unwrap_or_default();
     let message = format!(
         "months must be sealed in order: {} has no invoice for {earlier}{but}; seal that month first",
         account.name()

@@ -56,9 +56,7 @@ fn differences(sealed: &v1::Invoice, again: &v1::Invoice) -> Vec<String> {
         |what: &str, was: &str, is: &str| format!("{what}: sealed as {was}, but recomputed as {is}");
     let mut all = Vec::new();
     if sealed.cut != again.cut {
-        all.push(
-            "the recomputation used different usage frames than the sealed invoice".to_owned(),
-        );
+        all.push("the recomputation used different usage frames than the sealed invoice".to_owned());
     }
     for ((what, was), (_, is)) in told(sealed).into_iter().zip(told(again)).filter(|(was, is)| was != is) {
         all.push(differs(what, &was, &is));

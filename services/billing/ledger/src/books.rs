@@ -13,8 +13,10 @@ use crate::region::Region;
 
 /// An incarnation's lane has grown after the next was begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
- ascending order of origin")]
+#[error(
+    "usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
+ ascending order of origin"
+)]
 pub struct OutOfOrder {
     /// The lane that has grown.
     pub origin: Origin,

@@ -154,7 +154,9 @@ impl Round {
             ));
         }
         if lack > 0 {
-            alarm(format!("gateways acknowledged {lack} bytes that are not in the log; those bytes are not billed"));
+            alarm(format!(
+                "gateways acknowledged {lack} bytes that are not in the log; those bytes are not billed"
+            ));
         }
     }
 

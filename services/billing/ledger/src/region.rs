@@ -279,8 +279,11 @@ impl Region {
             None
         };
         if let Some(follows) = wrong {
-            let message =
-                format!("the clocks of most nodes jumped from {} to {}: {follows}", spelled(was), spelled(present));
+            let message = format!(
+                "the clocks of most nodes jumped from {} to {}: {follows}",
+                spelled(was),
+                spelled(present)
+            );
             self.found.push(Difference::alarm(Check::Reports, self.present.get(), message));
         }
         self.unpark(0, watcher);

@@ -60,8 +60,10 @@ fn name(section: &Section, key: &str) -> Result<String, CardError> {
 fn days(section: &Section) -> Result<(Day, Day), CardError> {
     let from = section.need("from", "2026-01-01")?;
     match section.get("until")?.unwrap_or(Month::LAST.last_day()) {
-        until if until < from => Err(section
-            .error("until", format!("`until` ({until}) is before `from` ({from}); correct one of the two dates"))),
+        until if until < from => Err(section.error(
+            "until",
+            format!("`until` ({until}) is before `from` ({from}); correct one of the two dates"),
+        )),
         until => Ok((from, until)),
     }
 }

@@ -360,10 +360,7 @@ mod tests {
             "3 events acknowledged, including all up to line 3; 1 event sent but not acknowledged, and possibly stored; \
              1 event not stored; the rest of the input was not sent"
         );
-        assert_eq!(
-            tally.how_to_go_on(),
-            "\nresume with --skip 2; resuming may duplicate 2 events"
-        );
+        assert_eq!(tally.how_to_go_on(), "\nresume with --skip 2; resuming may duplicate 2 events");
         assert_eq!(tally.first_failure(), Some(&(4, PublishError::Closed)));
         let summary = tally.summary("s", Duration::from_secs(1));
         assert_eq!((summary.events, summary.bytes, summary.duplicates), (3, 30, 1));

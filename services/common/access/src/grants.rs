@@ -114,8 +114,10 @@ impl Denied {
             Some(role) => format!(
                 "the smallest sufficient grant is `meridian grant create {principal} {role} {resource}`"
             ),
-            None => "this permission cannot be granted, because only the cluster itself can change system streams"
-                .to_owned(),
+            None => {
+                "this permission cannot be granted, because only the cluster itself can change system streams"
+                    .to_owned()
+            }
         }
     }
 }

@@ -120,7 +120,10 @@ fn snappy_block(block: &[u8], records: &mut Vec<u8>, cap: usize) -> Result<(), B
     }
     // A block states its length, and snap wants the room for it: do not give it to one that cannot be telling the truth.
     if claimed > block.len().saturating_mul(SNAPPY_EXPANSION) {
-        return Err(invalid(Codec::Snappy, format_args!("{} compressed bytes cannot expand to the declared {claimed} bytes", block.len())));
+        return Err(invalid(
+            Codec::Snappy,
+            format_args!("{} compressed bytes cannot expand to the declared {claimed} bytes", block.len()),
+        ));
     }
     if records.capacity() - filled < claimed {
         let doubled = records.capacity().saturating_mul(2).min(cap);

@@ -31,7 +31,10 @@ impl Opening {
             Some(found) => opening.take(found, applied, is_past),
             None if applied > Seq::ZERO => {
                 opening.damaged.insert(Seq::ZERO.next()..=applied);
-                opening.doubt(applied.next(), "the volume has no data for this shard, although the index lists the shard");
+                opening.doubt(
+                    applied.next(),
+                    "the volume has no data for this shard, although the index lists the shard",
+                );
             }
             None if hidden => {
                 opening.doubt(
@@ -67,7 +70,10 @@ impl Opening {
             for (seq, _) in &found.moved {
                 self.damaged.remove(*seq..=*seq);
             }
-            self.doubt(applied.next(), "the end of the shard's log is lost: the index lists frames that are not in the volume");
+            self.doubt(
+                applied.next(),
+                "the end of the shard's log is lost: the index lists frames that are not in the volume",
+            );
         }
         if let Some(from) = found.unsure_from {
             // Acknowledged frames may be among what is hidden: to append here could begin a second history.
@@ -81,7 +87,10 @@ impl Opening {
             );
         }
         if let Some(from) = found.doubt {
-            self.doubt(from, "this replica has not caught up yet, and may have lost frames before the node last stopped");
+            self.doubt(
+                from,
+                "this replica has not caught up yet, and may have lost frames before the node last stopped",
+            );
         }
         if is_past {
             // Whether what is above the mark was committed nobody can say any more, so none of it may reach another region

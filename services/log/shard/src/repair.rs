@@ -42,7 +42,9 @@ enum After {
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
     /// The frames are not those that were here.
-    #[error("cannot repair frame {0}: the replacement frame differs from the original (the hash chains do not match)")]
+    #[error(
+        "cannot repair frame {0}: the replacement frame differs from the original (the hash chains do not match)"
+    )]
     Differs(Seq),
     /// Another frame was wanted.
     #[error("received frame {got} of shard {shard}, but expected frame {wanted}")]

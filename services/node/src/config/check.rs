@@ -382,7 +382,9 @@ impl NodeConfig {
             if !endpoint(peer).is_ok_and(|host| host_is_loopback(&host)) {
                 return Err(self.invalid(
                     "wan",
-                    format!("cannot simulate WAN latency: all nodes must run on one machine, but {key} is {peer}"),
+                    format!(
+                        "cannot simulate WAN latency: all nodes must run on one machine, but {key} is {peer}"
+                    ),
                 ));
             }
         }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_access::{Proof, Signature};
-use meridian_sessions::{GivenLane, Guest, LaneExtent, LanePart, Traffic};
 use meridian_kafka::{
     Broker, Bus, Caller, Extent, Flow, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView,
     Wanted, World,
 };
 use meridian_metadata::catalog::StreamRow;
+use meridian_sessions::{GivenLane, Guest, LaneExtent, LanePart, Traffic};
 use meridian_types::{Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
 use meridian_wire::{ApiError, Rpc, v1};
 

@@ -8,10 +8,10 @@ mod views;
 
 use std::sync::Arc;
 
-use meridian_sessions::Guests;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
 use meridian_region::Region;
+use meridian_sessions::Guests;
 use meridian_shard::ShardHost;
 
 pub(crate) use self::bus::NodeBus;

@@ -39,8 +39,8 @@ const SEND_WITHIN: Duration = Duration::from_secs(2);
 /// The configuration as OpenTelemetry's variables change it.
 pub fn with_environment(config: NodeConfig) -> NodeConfig {
     // If tracing was not requested, the variables are meant for other programs.
-    let is_requested =
-        config.telemetry.traces || std::env::var("OTEL_TRACES_EXPORTER").is_ok_and(|name| name.trim() == "otlp");
+    let is_requested = config.telemetry.traces
+        || std::env::var("OTEL_TRACES_EXPORTER").is_ok_and(|name| name.trim() == "otlp");
     let (telemetry, useless) = config.telemetry.over(|name| std::env::var(name).ok());
     for why in useless.iter().filter(|_| is_requested) {
         tracing::warn!("ignoring an OpenTelemetry environment variable: {why}");

@@ -164,7 +164,8 @@ async fn prove(session: &mut Session, range: &DamagedRange) -> Result<Proven, St
     loop {
         let message = tokio::time::timeout(ANSWER_WITHIN, session.responses.message()).await;
         let message = message.map_err(|_| "the node did not respond in time")?;
-        let message = message.map_err(|status| status.to_string())?.ok_or("the node closed the connection")?;
+        let message =
+            message.map_err(|status| status.to_string())?.ok_or("the node closed the connection")?;
         match message.response {
             Some(In::Frames(message)) => {
                 let bytes = message.frames.len() as u64;

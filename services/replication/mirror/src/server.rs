@@ -434,7 +434,8 @@ impl Session {
 }
 
 fn shard_of(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {
-    let shard = shard.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the message does not specify a shard"))?;
+    let shard = shard
+        .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the message does not specify a shard"))?;
     Ok(ShardId::try_from(shard)?)
 }
 

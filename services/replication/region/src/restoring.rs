@@ -97,7 +97,8 @@ async fn attempt(
         standings.insert(*node, standing);
     }
     let restore = due_restore(&state, region, &standings);
-    let restore = restore.ok_or("a majority of the region's voters still have their disks; start those nodes")?;
+    let restore =
+        restore.ok_or("a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("a majority of the region's disks was replaced");
     carry_out(restore, &strangers, catalog, clock).await
 }

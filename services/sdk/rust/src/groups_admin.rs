@@ -140,7 +140,9 @@ impl Admin {
                 return Ok(all);
             }
             if answer.next_page_token == page_token {
-                return Err(SdkError::Protocol("cannot list the groups: the node returned the same page token twice".to_owned()));
+                return Err(SdkError::Protocol(
+                    "cannot list the groups: the node returned the same page token twice".to_owned(),
+                ));
             }
             page_token = answer.next_page_token;
         }

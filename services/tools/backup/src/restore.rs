@@ -729,8 +729,9 @@ async fn publish(
     let publisher = client.publisher(&stream.name, options).await?;
     let mut there = stream.held.events.clone();
     let mut back: u64 = there.values().sum();
-    let in_part =
-        |why: &str, back: u64| format!("{why}; only the first {back} of {} events were restored", stream.events);
+    let in_part = |why: &str, back: u64| {
+        format!("{why}; only the first {back} of {} events were restored", stream.events)
+    };
     let event_bytes = publisher.event_bytes();
     let mut ordered = KeyOrder::new(&publisher);
     let damage = loop {

@@ -102,7 +102,8 @@ pub async fn verify(
             told(Progress { streams: at, of_streams: manifest.streams.len(), events, bytes });
         }
         if findings.is_empty() && positions != entry.positions() {
-            findings.push("the stream's backup files do not contain the events that the backup lists".to_owned());
+            findings
+                .push("the stream's backup files do not contain the events that the backup lists".to_owned());
         }
         verified.is_damaged |= !findings.is_empty();
         if let (Some(cluster), Some(proven)) = (&cluster, &mut verified.proven) {

@@ -399,7 +399,7 @@ mod tests {
             ("--tenant-label shpo:team=a", "shop"),
         ] {
             let said = updated(acme(), words).unwrap_err();
-            assert!(said.ends_with(&format!("(did you mean {like}?)")), "{said}");
+            assert!(said.ends_with(&format!("(did you mean {like}?); nothing was changed")), "{said}");
         }
         assert!(parse_tenant_label("team=a:b").is_err() && parse_tenant_label("shop:team").is_err());
     }

@@ -55,7 +55,7 @@ fn processes(folder: &Path) -> Launcher {
     let exe = folder.join("fake-meridian");
     let me = std::env::current_exe().unwrap();
     let script = format!(
-        "#!/bin/sh\nset -u\nexport FAKE_NODE=\"$3\"\nexec '{}' --exact dev::tests::as_a_process --nocapture\n",
+        "#!/bin/sh\nset -u\nexport FAKE_NODE=\"$3\"\nexec '{}' --exact tests::as_a_process --nocapture\n",
         me.display()
     );
     write_script(&exe, &script);

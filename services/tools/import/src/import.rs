@@ -111,7 +111,9 @@ impl Import {
         });
         let in_the_way: String = in_the_way.collect();
         if !in_the_way.is_empty() {
-            return Err(ImportError::Input(format!("cannot import the following topics; nothing was changed.{in_the_way}")));
+            return Err(ImportError::Input(format!(
+                "cannot import the following topics; nothing was changed.{in_the_way}"
+            )));
         }
         let mut taken = BTreeMap::new();
         for plan in &topics {

@@ -133,9 +133,7 @@ pub(crate) async fn read(
     }
     search.tail(end, noted, only_copies).ok_or_else(|| {
         let vouch = match search.first {
-            None => {
-                "If only imports have published to the stream, resume with --assume-import-only. "
-            }
+            None => "If only imports have published to the stream, resume with --assume-import-only. ",
             Some(_) => "",
         };
         ImportError::Input(format!(

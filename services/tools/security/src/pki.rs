@@ -187,7 +187,10 @@ impl Where {
             );
         }
         if let Some(end) = made.iter().find_map(|made| made.cut_at) {
-            eprintln!("the new certificates are valid only until {}, because the CA expires then", moment::text(ms(end)));
+            eprintln!(
+                "the new certificates are valid only until {}, because the CA expires then",
+                moment::text(ms(end))
+            );
         }
     }
 }

@@ -4,13 +4,12 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{
     ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, Kind, Permission, PrincipalName, Resource,
     Role, StoredKey,
 };
-use meridian_metadata::catalog::{
-    Access, AccessChange, Change, Outcome, ServiceAccountRow};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{Access, AccessChange, Change, Outcome, ServiceAccountRow};
 use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
@@ -18,8 +17,8 @@ use tonic::{Request, Response, Status};
 use super::pages::page;
 use crate::access::new_key::to_be_stored;
 use meridian_gateway::Gateway;
-use meridian_gateway::audit::request::NewKey;
 use meridian_gateway::audit::changes::Ended;
+use meridian_gateway::audit::request::NewKey;
 use meridian_gateway::gateway::caller::{Caller, KnownBy};
 use meridian_transport::connections::Connection;
 

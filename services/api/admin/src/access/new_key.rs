@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{ApiKey, PrincipalName, StoredKey};
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason};
 

@@ -26,7 +26,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::admin::Admin;
-use crate::operate::node_proxy::causes;
+use crate::operate::root_cause::causes;
 use meridian_transport::metrics::AddressLabel;
 
 /// How often a node asks once it has an answer; before that, with a backoff from `ASK_FIRST`.

@@ -11,6 +11,7 @@ mod group_gauges;
 pub mod node_proxy;
 pub(crate) mod nodes;
 pub mod overview;
+mod root_cause;
 pub(crate) mod rows;
 pub(crate) mod shards;
 pub mod stalled_transactions;

@@ -19,6 +19,7 @@ use tower::Service;
 
 use crate::admin::Admin;
 use crate::operate::cluster_service::Cluster;
+use crate::operate::root_cause::causes;
 
 const NODE: HeaderName = HeaderName::from_static(NODE_KEY);
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_KEY);
@@ -200,13 +201,4 @@ async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
         return Err(unreachable(why));
     }
     Ok(answer)
-}
-
-/// The innermost cause of an error: a transport's own message says little.
-pub(crate) fn causes(error: &dyn std::error::Error) -> String {
-    let mut last = error;
-    while let Some(cause) = last.source() {
-        last = cause;
-    }
-    last.to_string()
 }

@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{
-    self, Catalog, Command, Deletion, SettleDeletion, StreamRow};
+use meridian_metadata::catalog::{self, Catalog, Command, Deletion, SettleDeletion, StreamRow};
 use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::Resource;
-use meridian_metadata::catalog::{
-    Change, CreateStream, NodeRow, Outcome, StreamSettings, UpdateStream};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{Change, CreateStream, NodeRow, Outcome, StreamSettings, UpdateStream};
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_access::{AuditEvent, AuditStage, without_secrets};
 use meridian_batch::Event;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{AuditChange, Change, Outcome, StreamRow};
 use meridian_types::{Partition, Timestamp};
 use meridian_wire::{ApiError, Reason};

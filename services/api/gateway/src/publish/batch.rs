@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::Limit;
 use crate::gateway::tally::Handed;
+pub use crate::publish::limits::Sender;
 use crate::publish::limits::limits_of;
 use crate::publish::sent_batch::SentBatch;
 use crate::quotas::counting::count_handed;
@@ -81,15 +82,6 @@ pub struct Awaited {
     pub regions: u32,
     /// No longer than until then.
     pub deadline: Instant,
-}
-
-/// Whose a batch is.
-#[derive(Clone, Copy)]
-pub enum Sender {
-    /// A client of the bus, and how the partition was chosen by key.
-    Client(Option<Choice>),
-    /// A client of Kafka: the batch may be part of a transaction.
-    Guest,
 }
 
 /// A valid batch that is not queued yet.

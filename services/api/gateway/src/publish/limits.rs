@@ -2,13 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_batch::Limits;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
+use meridian_shard::Choice;
 use meridian_types::limits::{event_bytes, message_bytes};
 
 use crate::gateway::Gateway;
-use crate::publish::batch::Sender;
+
+/// Whose a batch is.
+#[derive(Clone, Copy)]
+pub enum Sender {
+    /// A client of the bus, and how the partition was chosen by key.
+    Client(Option<Choice>),
+    /// A client of Kafka: the batch may be part of a transaction.
+    Guest,
+}
 
 /// What a batch for this stream may hold.
 pub fn limits_of(gateway: &Gateway, stream: &StreamRow, sender: Sender) -> Limits {
@@ -50,14 +59,23 @@ mod tests {
         ] {
             let wanted = Limits { event_bytes, ..Limits::DEFAULT };
             assert_eq!(limits(set, Sender::Client(None), FeatureLevel::LargeEvents.number()), wanted);
-            assert_eq!(limits(set, Sender::Guest, FeatureLevel::LargeEvents.number()), Limits { batch_bytes, ..wanted });
+            assert_eq!(
+                limits(set, Sender::Guest, FeatureLevel::LargeEvents.number()),
+                Limits { batch_bytes, ..wanted }
+            );
         }
-        assert_eq!(by_labels(&BTreeMap::new(), Sender::Guest, || FeatureLevel::LargeEvents.number()), Limits::DEFAULT);
+        assert_eq!(
+            by_labels(&BTreeMap::new(), Sender::Guest, || FeatureLevel::LargeEvents.number()),
+            Limits::DEFAULT
+        );
     }
 
     #[test]
     fn no_large_event_is_taken_that_some_node_could_not_read() {
-        assert_eq!(limits("10485760", Sender::Guest, FeatureLevel::LargeEvents.number() - 1), Limits::DEFAULT);
+        assert_eq!(
+            limits("10485760", Sender::Guest, FeatureLevel::LargeEvents.number() - 1),
+            Limits::DEFAULT
+        );
     }
 
     #[test]

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
 use meridian_coordination::queue::hash_of;
 use meridian_coordination::queue::jobs::Place;
 use meridian_coordination::queue::letters::{Grave, Letter, LetterBatch, read_letter};
 use meridian_coordination::queue::redrive::{Driven, Next, Part};
-use meridian_metadata::catalog::{
-    Change, CreateStream, Outcome, StreamRow, StreamSettings};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::catalog::{Change, CreateStream, Outcome, StreamRow, StreamSettings};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
 use meridian_types::settings::{MaxMessageBytes, Setting};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};

@@ -33,8 +33,9 @@ pub(crate) fn by_name_locally<C: Caller>(caller: &C, name: &str) -> Result<Topic
 }
 
 fn own(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
-    Topic::own(stream)
-        .ok_or_else(|| ApiError::new(Reason::NotReady, format!("stream {name} is not writable in any region yet")))
+    Topic::own(stream).ok_or_else(|| {
+        ApiError::new(Reason::NotReady, format!("stream {name} is not writable in any region yet"))
+    })
 }
 
 /// The topic of an id: UNKNOWN_TOPIC_ID where there is none.

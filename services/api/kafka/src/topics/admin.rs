@@ -140,8 +140,7 @@ fn wanted(asked: &CreatableTopic, world: &World) -> Result<v1::StreamSettings, R
             all
         }
         _ if !asked.assignments.is_empty() => {
-            let message =
-                "the partition count and the replication factor must both be -1 when the request has an \
+            let message = "the partition count and the replication factor must both be -1 when the request has an \
                  explicit assignment";
             return Err(Refused::new(ResponseError::InvalidRequest, message));
         }

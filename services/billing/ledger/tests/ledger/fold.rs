@@ -141,7 +141,9 @@ fn what_a_clock_claims_that_is_ahead_or_years_behind_is_booked_now() {
     let said = ledger.differences();
     assert_eq!((said.len(), said[0].node), (1, 1));
     assert!(
-        said[0].message.contains("reported the time 2026-04-01 00:00:00 UTC when the cluster's time was 2026-03-01 00:02:00 UTC"),
+        said[0].message.contains(
+            "reported the time 2026-04-01 00:00:00 UTC when the cluster's time was 2026-03-01 00:02:00 UTC"
+        ),
         "{said:?}"
     );
     ledger.check_laws();

@@ -154,8 +154,11 @@ fn a_copy_has_the_bytes_of_its_origin() {
         let mut ledger = Ledger::begun();
         ledger.write(US, [readings(US, MARCH, &[lane(1, 5, 500, 0)])]);
         ledger.write(EU, [readings(US, MARCH, &[lane(1, end, bytes, 0)])]);
-        let difference =
-            only(&ledger, "regions", &format!("us. The mirror has {bytes} bytes before offset {end}, but us has 500"));
+        let difference = only(
+            &ledger,
+            "regions",
+            &format!("us. The mirror has {bytes} bytes before offset {end}, but us has 500"),
+        );
         assert!(difference.alarm && difference.region == "eu" && difference.stream == "orders");
     }
 }

@@ -81,12 +81,8 @@ impl Billing {
         let changed = self.change_billing(change, Some(billing.terms_version())).await?.changed;
         let state = self.catalog().state();
         let row = state.billing().card(&card.name);
-        let row = row.ok_or_else(|| {
-            again(&format!(
-                "rate card {} was deleted by a concurrent request",
-                card.name
-            ))
-        })?;
+        let row = row
+            .ok_or_else(|| again(&format!("rate card {} was deleted by a concurrent request", card.name)))?;
         Ok(v1::PutRateCardResponse { rate_card: Some(v1::RateCard::clone(&row.card)), changed })
     }
 

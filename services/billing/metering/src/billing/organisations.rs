@@ -21,11 +21,8 @@ impl Billing {
             self.change_billing(BillingChange::PutOrganisation(organisation), expected_version).await?;
         let state = self.catalog().state();
         let row = state.billing().organisation(&name);
-        let row = row.ok_or_else(|| {
-            again(&format!(
-                "organisation {name} was deleted by a concurrent request"
-            ))
-        })?;
+        let row =
+            row.ok_or_else(|| again(&format!("organisation {name} was deleted by a concurrent request")))?;
         let organisation = Some(v1::Organisation::clone(&row.organisation));
         Ok(v1::PutOrganisationResponse { organisation, changed: done.changed })
     }

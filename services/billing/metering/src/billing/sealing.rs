@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_ledger::Books;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number};
+    BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number,
+};
 use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message as _, Reason, v1};

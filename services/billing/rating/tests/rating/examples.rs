@@ -107,7 +107,11 @@ fn a_meter_without_a_price_is_free_and_a_day_without_a_period_is_not() {
     for day in ["09", "21"] {
         let error =
             rate_on(&card, "2026-01", &[(Egress, "us", day, 1)], &mut Carried::default()).unwrap_err();
-        assert!(error.to_string().starts_with(&format!("the rate card has no period for 2026-01-{day}, a day with egress")));
+        assert!(
+            error
+                .to_string()
+                .starts_with(&format!("the rate card has no period for 2026-01-{day}, a day with egress"))
+        );
     }
     assert_eq!(rate(&card, "2025-01", &[]), []);
 }

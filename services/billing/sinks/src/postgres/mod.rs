@@ -100,7 +100,9 @@ impl Postgres {
         Box::pin(timeout(QUERY_TIMEOUT, checked)).await.unwrap_or_else(|_| Err(silent())).map_err(|error| {
             match error {
                 NotTaken::Later { why, .. } | NotTaken::Refused(why) => why,
-                NotTaken::Elsewhere(_) => "the database records a different export position than the state file".to_owned(),
+                NotTaken::Elsewhere(_) => {
+                    "the database records a different export position than the state file".to_owned()
+                }
             }
         })
     }

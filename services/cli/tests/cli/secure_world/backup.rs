@@ -104,8 +104,7 @@ fn a_backup_grows_is_proven_and_comes_back() {
     user.does(&format!("grant create service:billing consumer shop/* {cluster}"));
     let said = user.is_refused(&format!("backup create theirs --api-key-file billing.key {us}"));
     assert!(
-        said.contains("default/orders: events since backup 1")
-            && said.contains("cannot back up 1 stream"),
+        said.contains("default/orders: events since backup 1") && said.contains("cannot back up 1 stream"),
         "{said}"
     );
     user.does("backup prune theirs --keep-last 1 --yes");

@@ -25,8 +25,10 @@ pub enum IndexError {
         error: RowError,
     },
     /// Rows without a format: not an index, or its making was tampered with.
-    #[error("the index directory contains data that is not a Meridian index (the format version is missing); use \
-     an empty directory")]
+    #[error(
+        "the index directory contains data that is not a Meridian index (the format version is missing); use \
+     an empty directory"
+    )]
     NoFormat,
     /// The index is of a newer version.
     #[error("the index has format {found}, but this release supports up to {known}: run the newer release")]
@@ -98,7 +100,9 @@ pub enum IndexError {
         seq: Seq,
     },
     /// A frame is stored again that is not applied, or is not the one that is.
-    #[error("cannot update the location of frame {seq} of shard {shard}: the frame differs from the applied frame")]
+    #[error(
+        "cannot update the location of frame {seq} of shard {shard}: the frame differs from the applied frame"
+    )]
     NotApplied {
         /// The shard.
         shard: ShardId,

@@ -232,7 +232,9 @@ impl Reserve {
                     "the disk is full, so the node released part of its reserved space; free some space soon"
                 );
             }
-            Err(error) => tracing::warn!(%error, "the disk is full, and the node failed to release its reserved space"),
+            Err(error) => {
+                tracing::warn!(%error, "the disk is full, and the node failed to release its reserved space")
+            }
         }
     }
 }

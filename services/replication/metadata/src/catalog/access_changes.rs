@@ -5,21 +5,27 @@ use std::sync::Arc;
 use meridian_access::{Permission, PrincipalName, Role};
 use meridian_types::{TenantId, TenantName, Timestamp};
 
-use crate::catalog::FeatureLevel;
 use super::command::AccessChange;
 use super::metering::Life;
 use super::refusal::{Refusal, RefusalCode as Code};
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
+use crate::catalog::FeatureLevel;
 
 impl AccessChange {
     /// The feature level that it needs: nodes of earlier builds do not know all roles, nor groups, nor SCRAM.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Billing => FeatureLevel::Billing,
-            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.resource.is_group() => FeatureLevel::Groups,
-            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Auditor => FeatureLevel::Audit,
+            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Billing => {
+                FeatureLevel::Billing
+            }
+            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.resource.is_group() => {
+                FeatureLevel::Groups
+            }
+            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Auditor => {
+                FeatureLevel::Audit
+            }
             Self::CreateApiKey(key) if key.scram.is_some() => FeatureLevel::Scram,
             Self::SetHomeTenant(..) | Self::ClearDescription(_) => FeatureLevel::V0_3,
             _ => FeatureLevel::Access,

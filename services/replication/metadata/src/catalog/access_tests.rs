@@ -2,8 +2,8 @@
 
 use meridian_access::{ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Proof, Salt, ScramHash, StoredKey};
 
-use crate::catalog::FeatureLevel;
 use super::*;
+use crate::catalog::FeatureLevel;
 
 fn who(name: &str) -> PrincipalName {
     name.parse().unwrap()

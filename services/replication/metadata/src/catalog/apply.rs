@@ -8,7 +8,7 @@ use meridian_types::{
     ClusterUuid, Incarnation, RegionId, StreamId, StreamName, TenantId, TenantName, Timestamp, counted,
 };
 
-use crate::catalog::FeatureLevel;
+use super::MAX_FEATURE_LEVEL;
 use super::access_changes::own_tenant;
 use super::audit::change_audit;
 use super::billing_changes::{billing_level, change_billing};
@@ -22,7 +22,7 @@ use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{Answered, Catalog, Founded, REMEMBERED};
-use super::MAX_FEATURE_LEVEL;
+use crate::catalog::FeatureLevel;
 
 /// Clusters begin to count their streams at one of so many numbers, so far apart.
 const CLUSTERS: u64 = 1_000_000;

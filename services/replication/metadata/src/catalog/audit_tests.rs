@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use meridian_access::Role;
 
-use crate::catalog::FeatureLevel;
 use super::*;
+use crate::catalog::FeatureLevel;
 
 /// Through the bytes that are logged.
 fn change(catalog: &mut Catalog, change: Change) -> Reply {

@@ -10,7 +10,6 @@ use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
-use crate::catalog::FeatureLevel;
 use super::billing::{Billing, CardRow};
 use super::command::BillingChange;
 use super::fields::{check_labels, check_name};
@@ -20,6 +19,7 @@ use super::quotas::{delete_quota, put_quota};
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
+use crate::catalog::FeatureLevel;
 
 /// The longest text of a rate card, in bytes.
 pub const CARD_BYTES: usize = 64 * 1024;

@@ -3,8 +3,8 @@
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::catalog::FeatureLevel;
 use super::*;
+use crate::catalog::FeatureLevel;
 
 /// Through the bytes that are logged. A refusal must leave the state as it was, and a snapshot must say all of it.
 fn change(catalog: &mut Catalog, change: Change) -> Reply {

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use meridian_types::{Cursor, RegionId, Timestamp};
 
-use crate::catalog::FeatureLevel;
 use super::command::SettleDeletion;
 use super::refusal::malformed;
 use super::reply::{Outcome, Reply};
 use super::rows::{Deletion, StreamRow};
 use super::state::Catalog;
+use crate::catalog::FeatureLevel;
 
 /// Remembers a deletion, which nobody has heard of yet.
 pub(super) fn note_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {

@@ -1,7 +1,7 @@
 //! Deletions are remembered until every node has heard of them.
 
-use crate::catalog::FeatureLevel;
 use super::*;
+use crate::catalog::FeatureLevel;
 
 /// Node 2 of region 2 is cut off when a stream is deleted and created again.
 #[test]

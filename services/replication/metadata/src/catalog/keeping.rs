@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId};
 
-use crate::catalog::FeatureLevel;
 use super::refusal::malformed;
 use super::reply::{Outcome, Reply};
 use super::rows::Deletion;
 use super::state::Catalog;
 use super::trim_times::TrimTimes;
+use crate::catalog::FeatureLevel;
 
 /// What a region keeps of a stream. An event goes once any of these lets it go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

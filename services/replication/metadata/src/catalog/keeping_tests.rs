@@ -1,7 +1,7 @@
 //! What regions keep of a stream, and that nothing goes that somebody still decides about.
 
-use crate::catalog::FeatureLevel;
 use super::*;
+use crate::catalog::FeatureLevel;
 
 const US: RegionId = RegionId(1);
 const EU: RegionId = RegionId(2);

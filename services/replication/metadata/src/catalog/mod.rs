@@ -45,6 +45,7 @@ pub use command::{
     AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
     RestoreRegion, SettleDeletion, UpdateStream,
 };
+pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
 pub use keeping::Keeping;
 pub use metering::HOUR_MS;
@@ -58,7 +59,6 @@ pub use rows::{
     Deletion, NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamRow, StreamSettings, TenantRow,
 };
 pub use share_groups::ShareGroups;
-pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use state::Catalog;
 pub use trim_times::TrimTimes;
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use meridian_types::NodeId;
 
-use crate::catalog::FeatureLevel;
 use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
+use crate::catalog::FeatureLevel;
 
 /// The longest address in bytes: a DNS name, a scheme and a port.
 const ADDRESS_BYTES: usize = 300;
@@ -227,7 +227,8 @@ mod tests {
             let replaces = replaces.map(NodeId);
             Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..row(id, 1) })
         };
-        apply(Change::Genesis(Genesis { feature_level: FeatureLevel::V0_3.number() - 1, ..genesis(&[1]) })).unwrap();
+        apply(Change::Genesis(Genesis { feature_level: FeatureLevel::V0_3.number() - 1, ..genesis(&[1]) }))
+            .unwrap();
         apply(Change::RegisterNode(row(3, 1))).unwrap();
         assert_eq!(
             apply(at_address_of(4, 3, Some(3))),

@@ -9,8 +9,8 @@ use meridian_types::{
     StreamId, StreamName, TenantId, TenantName, Timestamp,
 };
 
-use crate::catalog::FeatureLevel;
 use super::past::Past;
+use crate::catalog::FeatureLevel;
 
 /// A failure domain.
 #[derive(Clone, Debug, PartialEq, Eq)]

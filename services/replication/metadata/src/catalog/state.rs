@@ -12,10 +12,10 @@ use meridian_types::{
 };
 use rpds::RedBlackTreeMapSync;
 
-use super::feature_level::FeatureLevel;
 use super::access::Access;
 use super::billing::Billing;
 use super::command::RequestId;
+use super::feature_level::FeatureLevel;
 use super::reply::Outcome;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::share_groups::ShareGroups;

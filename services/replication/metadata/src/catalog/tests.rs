@@ -22,8 +22,8 @@ use prost::Message as _;
 use std::sync::Arc;
 use uuid::Uuid;
 
-use crate::catalog::FeatureLevel;
 use super::*;
+use crate::catalog::FeatureLevel;
 use crate::machine::Machine;
 
 fn region(id: u16, name: &str) -> RegionRow {

@@ -5,10 +5,10 @@
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::v1;
 
-use crate::catalog::FeatureLevel;
 use super::reply::{Refusal, malformed};
 use super::rows::Skip;
 use super::state::Placement;
+use crate::catalog::FeatureLevel;
 
 impl Placement {
     /// All skipped transactions, by lane and offset.

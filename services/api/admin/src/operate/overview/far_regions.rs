@@ -12,9 +12,9 @@ use meridian_wire::{ApiError, v1};
 use tonic::Code;
 
 use crate::admin::Admin;
-use crate::operate::node_proxy::causes;
 use crate::operate::overview::older_nodes::ask_older_region;
 use crate::operate::overview::own_region::region_word;
+use crate::operate::root_cause::causes;
 use meridian_overview::Question;
 
 /// How long a region may take.

@@ -9,7 +9,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::operate::address_checks::connect_as_client;
-use crate::operate::node_proxy::causes;
+use crate::operate::root_cause::causes;
 use meridian_overview::{RegionParts, gather};
 
 /// How long one may take.
